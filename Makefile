@@ -78,7 +78,7 @@ lint: setup ## check style, types, imports between packages, and the .proto file
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* $(filter-out %.jq,$(wildcard souverix/node/updaters/*)) deploy/examples/interconnect/interconnect deploy/compose/setup.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* $(filter-out %.jq,$(wildcard souverix/node/updaters/*)) deploy/examples/interconnect/interconnect deploy/compose/*.sh deploy/ansible/roles/souverix/files/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code

@@ -189,7 +189,7 @@ def _health_of(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
 @main.command()
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="PEM file to write.")
 def keygen(out: Path) -> None:
-    """Make an Ed25519 signing key, and print its public key for the parent's configuration."""
+    """Make an Ed25519 signing key, and print its public key for `souverixctl federation register-child`."""
     signer = Ed25519Signer.generate()
     try:
         signer.save(out)
@@ -244,11 +244,6 @@ for deferred in (
         "issue-user",
         "controller.install.users:issue_user_command",
         short_help="Issue a certificate for a person, without a token.",
-    ),
-    DeferredCommand(
-        "setup",
-        "controller.setup:setup_command",
-        short_help="Make a controller's files on another machine, for the Ansible role.",
     ),
     DeferredCommand(
         "check",

@@ -54,9 +54,7 @@ def load_config(path: Path) -> ControllerConfig:
 
 def problems(config: ControllerConfig) -> Iterator[str]:
     """Yields a message for each mistake in the configuration. The message names the setting."""
-    controller, children, thresholds = config.controller, config.children, config.connectivity
-    yield from _repeated("children", "domain", children, {controller.domain: "controller.domain"})
-    yield from _repeated("children", "controller", children, {controller.id: "controller.id"})
+    thresholds = config.connectivity
     yield from _repeated("connectivity.domains", "domain", thresholds.domains)
     yield from _repeated("downstream.domains", "domain", config.downstream.domains)
     yield from _repeated("history.domains", "domain", config.history.domains)
@@ -121,11 +119,9 @@ def member_listener(config: ControllerConfig) -> str:
     return join(host, split(config.log.member_address)[1])
 
 
-def _repeated(
-    section_path: str, name: str, sections: Iterable[object], taken: dict[str, str] | None = None
-) -> Iterator[str]:
-    """Yields a message for each section with a name that is already taken: by a setting, or by an earlier section."""
-    taken = dict(taken or {})
+def _repeated(section_path: str, name: str, sections: Iterable[object]) -> Iterator[str]:
+    """Yields a message for each section with a name that is already taken by an earlier section."""
+    taken: dict[str, str] = {}
     for i, section in enumerate(sections):
         value, setting = getattr(section, name), f"{section_path}[{i}].{name}"
         if value in taken:
@@ -141,8 +137,8 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
         )
     if trust.certificate_authority and config.parent is not None:
         yield (
-            "trust.certificate_authority is for the root controller; the authority of this domain is stated by its "
-            "parent, in [[children]]"
+            "trust.certificate_authority is for the root controller; give this domain's CA to its parent with "
+            "`souverixctl federation register-child --ca-cert`"
         )
     if tls is not None:
         files = (tls.certificate, tls.key, tls.roots)

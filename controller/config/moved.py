@@ -79,7 +79,6 @@ def _after(config: ControllerConfig, move: PastMove) -> ControllerConfig:
         config,
         controller=replace(config.controller, id=move.controller, domain=move.domain),
         parent=ParentSection(move.parent_controller, tuple(move.parent_addresses)),
-        children=(),
         log=replace(config.log, prefix=f"{config.log.prefix}/successors/{move.domain}"),
         # Certificate and authority are in the key store from now on.
         tls=config.tls and TlsSection(),

@@ -71,10 +71,6 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
     if config.access.oidc is not None:
         named.append(("access.oidc.jwks", config.access.oidc.jwks, False))
         named.append(("access.oidc.ca", config.access.oidc.ca, False))
-    named += [
-        (f"children.{child.domain}.certificate_authority", child.certificate_authority, False)
-        for child in config.children
-    ]
     for webhook in config.webhooks:
         named += [
             (f"webhooks.{webhook.name}.secret_file", webhook.secret_file, True),

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated
 
 from controller.config.advisories import AdvisoriesSection
-from controller.config.downstream import DownstreamRules, DownstreamSection
+from controller.config.downstream import DownstreamSection
 from controller.config.history import HistorySection
 from controller.config.receivers import (
     SEVERITIES,
@@ -21,7 +21,7 @@ from controller.config.receivers import (
     KindName,
     WebhookSection,
 )
-from controller.config.upstream import AutonomySection, SyncSection
+from controller.config.upstream import SyncSection
 from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
@@ -206,38 +206,6 @@ class ParentSection:
     #: Ed25519 public key of the parent's controller, in hexadecimal. Needed if the first contact is a bundle, because
     #: the log does not hold the key yet. Empty: bundles are accepted only once the log holds the key.
     public_key: PublicKey = ""
-
-
-@dataclass(frozen=True, slots=True)
-class ChildSection:
-    """A controller below this one. This controller declares its domain and grants its key."""
-
-    #: Id of the controller.
-    controller: Id
-    #: Id of its domain.
-    domain: Id
-    #: Ed25519 public key, in hexadecimal.
-    public_key: PublicKey
-    #: Name of the domain, for people.
-    display_name: str = ""
-    #: Kind of the domain.
-    kind: Annotated[str, one_of("region", "edge-zone", "cluster", "tenant", "air-gap-island")] = (
-        "edge-zone"
-    )
-    #: Authority level of the domain.
-    level: Annotated[str, one_of("regional", "local", "autonomous")] = "local"
-    #: PEM file with the certificates of the child's authority. It is read until the log has that authority. Empty:
-    #: until then, certificates of that domain are not accepted here.
-    certificate_authority: str = ""
-    #: Id of the controller that is master-of-record for the domain. Empty: the child's controller.
-    master_of_record: str = ""
-    #: Which of two concurrent writes in the domain wins: the later one, or that of the master-of-record. Absent: the
-    #: later one. Once the domain is declared, change it with `souverixctl set domain --conflict-strategy`.
-    conflict_strategy: Annotated[str, one_of("last-write-wins", "master-wins")] | None = None
-    autonomy: AutonomySection = field(default_factory=AutonomySection)
-    sync: SyncSection | None = None
-    #: Replaces `[downstream]` for this child.
-    downstream: DownstreamRules | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,7 +414,6 @@ class ControllerConfig:
     #: Without this section, the settings that the parent declared apply.
     sync: SyncSection | None = None
     downstream: DownstreamSection = field(default_factory=DownstreamSection)
-    children: tuple[ChildSection, ...] = ()
     agents: AgentsSection = field(default_factory=AgentsSection)
     payloads: PayloadsSection = field(default_factory=PayloadsSection)
     uplink: LinkLimits = field(default_factory=LinkLimits)

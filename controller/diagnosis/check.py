@@ -19,11 +19,10 @@ from controller.config.file import listeners_of
 from controller.config.named_files import named_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.features.peers.bootstrap import load_genesis
-from controller.pki.authority_files import position_of, read_authorities, unpublished_files
+from controller.pki.authority_files import read_authorities, unpublished_file
 from controller.pki.root_of_trust import check_roots
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
-from controller.replica.children import refused_children
 from controller.replica.configured_log import check_log_settings
 from controller.replica.continuity import witness_in
 from controller.replica.replica import Replica
@@ -141,11 +140,8 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
         if is_known:
             raise
         yield _warning(str(error), "correct it, unless the log has its content already")
-    for message in (
-        *refused_children(config, state).values(),
-        *(each.message for each in differences(config, state)),
-    ):
-        yield _warning(*message.rsplit("; ", 1))
+    for difference in differences(config, state):
+        yield _warning(*difference.message.rsplit("; ", 1))
 
 
 def _load_first_facts(replica: Replica) -> None:
@@ -154,9 +150,8 @@ def _load_first_facts(replica: Replica) -> None:
     own_domain = config.controller.domain
     if config.trust.genesis and own_domain not in state.authority.records:
         load_genesis(replica)
-    for file in unpublished_files(config, state):
-        position = position_of(file.domain, own_domain, credentials, state) if credentials else None
-        read_authorities(file, position)
+    if file := unpublished_file(config, state):
+        read_authorities(file, credentials)
 
 
 def _later_failures(config: ControllerConfig) -> Iterator[Finding]:

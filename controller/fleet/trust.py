@@ -118,6 +118,11 @@ class DomainTrust:
         """Tells whether the key of an authority or a root is withdrawn."""
         return bool(self.withdrawn) and key_hash_of(certificate) in self.withdrawn
 
+    def never_had(self, key_hash: bytes) -> bool:
+        """Tells whether a CA key certainly never belonged to this domain. Many rotations make old keys uncertain."""
+        known = {*map(key_hash_of, self.certificates), *self.withdrawn}
+        return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
+
     def misses_theft(self, key_hash: bytes) -> bool:
         """Tells whether a key is in use here or was withdrawn, and does not count as stolen."""
         if (withdrawn := self.withdrawn.get(key_hash)) is not None:

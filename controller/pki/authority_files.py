@@ -1,22 +1,17 @@
-"""Reads the certificate authorities (trust anchors) of domains from the files that the configuration names.
-
-These are the authorities of the children's domains and, at the root, that of the root's own domain. A file only begins
-the fact in the log.
-"""
+"""Reads the root domain's initial CA from `trust.certificate_authority`, and verifies a CA's position in the tree."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
 
-from controller.auth.client_identity import published_authorities
 from controller.config.differences import Difference
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, MAX_WITHDRAWN, trust_of
+from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.state.state import State
 from souverix.trust.bounded_files import read_bounded
@@ -55,35 +50,26 @@ class TreePosition(NamedTuple):
     known: list[x509.Certificate]
 
 
-def authority_files(config: ControllerConfig) -> Iterator[AuthorityFile]:
-    """Yields the files that a configuration names. The own domain's file is first, because the others depend on it."""
-    if config.trust.certificate_authority:
-        yield AuthorityFile(config.controller.domain, Path(config.trust.certificate_authority))
-    for child in config.children:
-        if child.certificate_authority:
-            yield AuthorityFile(child.domain, Path(child.certificate_authority))
+def _configured_file(config: ControllerConfig) -> AuthorityFile | None:
+    path = config.trust.certificate_authority
+    return AuthorityFile(config.controller.domain, Path(path)) if path else None
 
 
-def unpublished_files(config: ControllerConfig, state: State) -> Iterator[AuthorityFile]:
-    """Yields the files of the domains of which the log has no authority. All others need not exist any more."""
-    return (file for file in authority_files(config) if trust_of(state, file.domain) is None)
+def unpublished_file(config: ControllerConfig, state: State) -> AuthorityFile | None:
+    """Returns the configured CA file while the log has no CA. After that, the file need not exist."""
+    return None if trust_of(state, config.controller.domain) else _configured_file(config)
 
 
 def authority_differences(config: ControllerConfig, state: State) -> Iterator[Difference]:
-    """Yields the files with an authority that the log has never had. One that was replaced since is no news."""
-    for file in authority_files(config):
-        trust = trust_of(state, file.domain)
-        if trust is None or len(trust.withdrawn) >= MAX_WITHDRAWN:
-            continue
-        known = {*map(key_hash_of, trust.certificates), *trust.withdrawn}
-        if not _keys_in(file, stamp_of(file.path)) <= known:
-            is_own = file.domain == config.controller.domain
-            yield Difference(
-                f"{'trust' if is_own else f'children[{file.domain}]'}.certificate_authority",
-                f"{file.path} has an authority of {file.domain} that the log does not have; the log counts: remove "
-                "the setting, and replace authorities with `souverixctl pki rotation`",
-                f"souverixctl get rotation {file.domain}",
-            )
+    """Yields a difference if the configured file holds a CA that the log has never had."""
+    file, trust = _configured_file(config), trust_of(state, config.controller.domain)
+    if file and trust and any(map(trust.never_had, _keys_in(file, stamp_of(file.path)))):
+        yield Difference(
+            "trust.certificate_authority",
+            f"{file.path} has an authority of {file.domain} that the log does not have; the log counts: remove "
+            "the setting, and replace authorities with `souverixctl pki rotation`",
+            f"souverixctl get rotation {file.domain}",
+        )
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
@@ -96,26 +82,18 @@ def _keys_in(file: AuthorityFile, _stamp: object) -> frozenset[bytes]:
     return frozenset(map(key_hash_of, filter(has_tls_key, certificates)))
 
 
-def position_of(
-    domain: str, own_domain: str, reloaded: ReloadedCredentials, state: State
-) -> TreePosition:
-    """Returns the required position of a domain's authority, for the controller of the domain `own_domain`."""
-    credentials = reloaded.current
-    known = [*credentials.roots, *credentials.authorities]
-    for ancestor in state.authority.path_of(own_domain) or ():
-        known += published_authorities(state, ancestor)
-    path = credentials.path if domain == own_domain else (*credentials.path, domain)
-    return TreePosition(path, credentials.roots, known)
-
-
-def read_authorities(file: AuthorityFile, position: TreePosition | None) -> tuple[bytes, ...]:
-    """Returns a file's certificates in DER, verified against `position` unless it is None. Raises `ConfigError`."""
+def read_authorities(
+    file: AuthorityFile, credentials: ReloadedCredentials | None
+) -> tuple[bytes, ...]:
+    """Returns a file's certificates in DER, verified against `credentials`, if any. Raises `ConfigError`."""
     try:
         in_file = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN)
         authorities = [c for c in in_file if identity_of(c).domain == file.domain]
-        for certificate in authorities:
-            if position is not None:
-                check_position(certificate, position, in_file)
+        if credentials is not None:
+            own = credentials.current
+            position = TreePosition(own.path, own.roots, [*own.roots, *own.authorities, *in_file])
+            for certificate in authorities:
+                check_position(certificate, position)
     except TrustError as error:
         raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
     if not 0 < len(authorities) <= MAX_AUTHORITIES:
@@ -126,11 +104,9 @@ def read_authorities(file: AuthorityFile, position: TreePosition | None) -> tupl
     return tuple(to_der(certificate) for certificate in authorities)
 
 
-def check_position(
-    certificate: x509.Certificate, position: TreePosition, in_file: Iterable[x509.Certificate] = ()
-) -> None:
+def check_position(certificate: x509.Certificate, position: TreePosition) -> None:
     """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
-    chain = [certificate, *issuers_above(certificate, [*position.known, *in_file])]
+    chain = [certificate, *issuers_above(certificate, position.known)]
     verify_authorities(chain, position.roots, utc_now())
     if path_of(chain) != position.path:
         raise CertificateRefused(

@@ -1,15 +1,9 @@
-"""Finds the children of a controller, and decides whether a child may have its ids.
-
-A taken id does not stop the controller, because a subtree can take one at any time. Only that child is refused.
-"""
+"""Declares and finds the children of a controller, and decides whether a new child may have its ids."""
 
 from __future__ import annotations
 
-from controller.config.differences import is_left_over
-from controller.config.sections import ChildSection, ControllerConfig
+from controller.config.sections import ControllerConfig
 from controller.fleet.twin.domain import is_known
-from federation.events.aspects import CHILD_CONTROLLER
-from federation.events.chain import key_id_of
 from federation.events.identifiers import controller_id_of
 from federation.state.moves import reserving
 from federation.state.names import lost_in
@@ -18,9 +12,6 @@ from federation.sync.name_claims import serves_another
 from federation.writes.domains import DomainDeclaration
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import authority_pb2, domain_pb2
-
-#: The cure for a domain that somebody has put below another parent in the settings.
-MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
 
 #: The kind of a new domain at each level that a child can have.
 DOMAIN_KINDS = {
@@ -54,18 +45,14 @@ def child_declaration(
 
 
 def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
-    """Returns the children in the log and in the configuration, without retired ones: controller id -> domain."""
+    """Returns a controller's children, without retired ones: controller id -> domain."""
     table = state.authority
-    logged = {
+    return {
         controller: domain
         for parent in table.domains_represented_by(config.controller.id)
         for domain in table.children_of(parent)
-        if (controller := table.records[domain].controller)
-        and CHILD_CONTROLLER.read(state, domain, f"domains/{domain}") is not None
-        and is_known(state, domain)
+        if (controller := table.records[domain].controller) and is_known(state, domain)
     }
-    configured = {c.controller: c.domain for c in config.children if c.domain not in table.retired}
-    return configured | logged
 
 
 def why_taken(state: State, domain: str, controller: str, parent: str, source: str = "") -> str:
@@ -96,42 +83,3 @@ def why_reserved(state: State, domain: str, parent: str, source: str = "") -> st
         if move
         else ""
     )
-
-
-def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
-    """Returns the children whose key and events are refused: controller id -> reason and remedy."""
-    own_domain = config.controller.domain
-    if state.authority.path_of(own_domain) is None:
-        return {}
-    return {
-        child.controller: f"{reason}; set {child.controller} up again with a new id, and change [[children]] of "
-        f"{config.controller.id}. {MOVE_ADVICE}"
-        for child in config.children
-        if not is_left_over(state, child) and (reason := _why_refused(state, own_domain, child))
-    }
-
-
-def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
-    table, domain = state.authority, child.domain
-    record = table.records.get(domain)
-    if domain in table.retired:
-        return why_taken(state, domain, child.controller, own_domain)
-    if record is not None:
-        if not table.is_within(record.parent, own_domain):
-            return f"the id of domain {domain} belongs to a domain above"
-        if table.controllers_above(record.parent) != table.controllers_above(own_domain):
-            return f"the id of domain {domain} belongs to a domain below another child"
-        key_id = key_id_of(bytes.fromhex(child.public_key))
-        if domain in state.keys.domains_of_key(child.controller, key_id):
-            return ""
-        if not is_known(state, domain):
-            return f"domain {domain} is deleted, and ids are never used again"
-    elif own_domain in lost_in(state, f"domains/{domain}"):
-        return f"the id of domain {domain} belongs to a domain elsewhere"
-    elif reserved := why_reserved(state, domain, own_domain):
-        return reserved
-    if serves_another(state, child.controller, domain):
-        return (
-            f"the id of controller {child.controller} belongs to the controller of another domain"
-        )
-    return ""

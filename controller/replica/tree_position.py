@@ -14,15 +14,15 @@ from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
-from controller.replica.children import MOVE_ADVICE
-from federation.events.aspects import NAME_CLASH
-from federation.state.names import COLLECTION
 from federation.state.state import Applied, State
 from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
 
 FILE_NAME = "position.json"
+
+#: The cure for a domain that somebody has put below another parent in the settings.
+MOVE_ADVICE = "A domain never changes its parent; to move a site, use `souverixctl federation move` above both"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +32,6 @@ class Position:
     domain: str
     #: The controller above. Empty: this is the root.
     parent_controller: str
-    #: The domains whose controllers cannot be children of this one, each with its parent. Empty: that is unknown.
-    elsewhere: dict[str, str]
 
 
 def position_in(state: State, domain: str) -> Position | None:
@@ -43,13 +41,7 @@ def position_in(state: State, domain: str) -> Position | None:
     if path is None:
         return None
     above = table.controllers_above(path[-2]) if len(path) > 1 else ()
-    own = table.controllers_above(domain)
-    lost = (subject.split("/") for subject in state.subjects_of(domain, COLLECTION))
-    elsewhere = {parts[-1]: "" for parts in lost if parts[1] == "domains"}
-    for each, record in table.records.items():
-        if table.controllers_above(record.parent) != own:
-            elsewhere[each] = record.parent
-    return Position(domain, next(iter(above), ""), elsewhere)
+    return Position(domain, next(iter(above), ""))
 
 
 def check_parent(config: ControllerConfig, state: State) -> None:
@@ -68,13 +60,6 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
     if position.domain != config.controller.domain:
         return
     yield from _parent_problems(config, position)
-    for i, child in enumerate(config.children):
-        if (parent := position.elsewhere.get(child.domain)) is not None:
-            where = f"below {parent}" if parent else "elsewhere"
-            yield (
-                f"children[{i}]: the federation has a domain {child.domain} {where}. Remove this entry; a new site "
-                f"needs another id. {MOVE_ADVICE}"
-            )
 
 
 def _parent_problems(config: ControllerConfig, position: Position) -> Iterator[str]:
@@ -102,7 +87,7 @@ class PositionRecorder:
         noted, changed = None, asyncio.Event()
 
         def note(applied: Applied) -> None:
-            if applied.authority_changed or applied.of(NAME_CLASH):
+            if applied.authority_changed:
                 changed.set()
 
         with self.changes.listen(note):

@@ -69,8 +69,7 @@ class ChildBudgets:
     def _limit(self, controller: str) -> child_limit_pb2.ChildLimit:
         # Looked up each time: budgets are restored before the log is replayed.
         config, state = self._replica.config, self._replica.state
-        configured = (each.domain for each in config.children if each.controller == controller)
-        child = state.authority.domain_served_by(controller) or next(configured, "")
+        child = state.authority.domain_served_by(controller) or ""
         return limit_of(state, config.controller.domain, child)
 
     def _encoded(self) -> bytes:

@@ -45,8 +45,7 @@ class Downstream:
     def __init__(self, config: ControllerConfig, children: Mapping[str, str]) -> None:
         """`children` has the domain of each child's controller."""
         self._default = config.downstream
-        by_domain = {child.domain: child.downstream for child in config.children}
-        by_domain |= {section.domain: section for section in config.downstream.domains}
+        by_domain = {section.domain: section for section in config.downstream.domains}
         self._sections = {
             controller: by_domain.get(domain) or self._default
             for controller, domain in children.items()

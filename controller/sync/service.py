@@ -12,7 +12,7 @@ import grpc
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import current_client
 from controller.errors.exceptions import JournalClosed
-from controller.replica.children import children_of, refused_children
+from controller.replica.children import children_of
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -106,7 +106,6 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 keeps_values=True,
                 peer_role=PeerRole.CHILD,
                 peers=self._possible_peers(),
-                refused=refused_children(config, self._replica.state),
                 replay_limit=replay_limit,
                 batch_events_of=downstream.batch_events,
                 is_held=downstream.is_held if downstream.may_hold else None,

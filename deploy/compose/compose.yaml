@@ -30,6 +30,7 @@ x-region: &region
   environment: *operator
   depends_on:
     etcd-1: {condition: service_healthy}  # it is once it has found another member
+    register: {condition: service_completed_successfully}
 
 x-etcd: &etcd
   <<: *container
@@ -110,6 +111,16 @@ services:
       <<: *ready
       test: [CMD, souverix-controller, health, --config, /etc/souverix/global.toml]
     volumes: ["global-config:/etc/souverix", "global:/var/lib/souverix"]
+
+  # Registers the region as a child of global, and exits.
+  register:
+    <<: *container
+    restart: "no"
+    command: [sh, /register.sh]
+    depends_on:
+      global: {condition: service_healthy}
+    healthcheck: {disable: true}
+    volumes: ["./register.sh:/register.sh:ro", "global-config:/etc/souverix:ro", "global:/var/lib/souverix"]
 
   region-a-1:
     <<: *region

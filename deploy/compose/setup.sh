@@ -45,7 +45,7 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365 -
 # Signing keys, and the beginning of the federation.
 souverix-controller keygen --out root.key
 souverix-controller keygen --out global/signing-key.pem
-region_key=$(souverix-controller keygen --out region-a/signing-key.pem)
+souverix-controller keygen --out region-a/signing-key.pem > global/region-a.pub
 root_key=$(souverix-controller genesis --root-key root.key --key global/signing-key.pem \
     --controller global-control --domain global --out global/genesis.bin)
 rm -r root root.key passphrase etcd-ca.key
@@ -70,13 +70,8 @@ certificate_authority = "/etc/souverix/ca/ca.pem"
 directory = "/etc/souverix/tls"
 [authority]
 directory = "/etc/souverix/ca"
-[[children]]
-controller = "region-a-control"
-domain = "region-a"
-kind = "region"
-level = "regional"
-public_key = "$region_key"
-certificate_authority = "/etc/souverix/region-a-ca.pem"
+[access]
+admins = ["user:compose"]
 EOF
 
 for replica in 1 2; do

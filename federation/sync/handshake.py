@@ -59,11 +59,9 @@ def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: State) -> Close
     if expected is None or (expected and expected != hello.domain):
         return Close(
             sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
-            f"{hello.controller} of domain {hello.domain} is not configured as a peer of "
+            f"{hello.controller} of domain {hello.domain} is not a known peer of "
             f"{settings.controller}",
         )
-    if why := settings.refused.get(hello.controller):
-        return Close(sync_pb2.GOODBYE_REASON_UNKNOWN_PEER, why)
     if settings.replay_limit is not None:
         retry_after_ms = settings.replay_limit.try_admit(hello.controller, hello.backlog_events)
         if retry_after_ms is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 from federation.sync.child_limits import ChildBudget
@@ -42,8 +42,6 @@ class Settings:
     peer_role: PeerRole
     #: Allowed peers: controller -> domain that it serves. An empty domain allows any.
     peers: Mapping[str, str]
-    #: Configured peers that may not connect: controller -> why.
-    refused: Mapping[str, str] = field(default_factory=dict)
     #: False if the session ends when both sides are in sync.
     keep_open: bool = True
     #: As in `Hello`. Only the side that dials sets them.

@@ -15,7 +15,6 @@ from typing import Any
 from federation.events.aspects import (
     AUTHORITY,
     CERTIFICATE_AUTHORITY,
-    CHILD_CONTROLLER,
     DOMAIN_SPEC,
     EXISTENCE,
     KEY_GRANT,
@@ -135,13 +134,12 @@ def declare_child(
     parent_term: Term,
     wall_ms: int,
 ) -> None:
-    """Like `declare_domain`, for a domain whose controller may then sync with the one above.
+    """Like `declare_domain`, for a domain with a controller of its own.
 
     `authorities` are the domain's certificate authorities in DER; without TLS there are none.
     """
     domain, subject = declaration.domain, f"domains/{declaration.domain}"
     declare_domain(write, declaration, parent_term, wall_ms)
-    write(domain, subject, CHILD_CONTROLLER, facts_pb2.ChildController())
     if authorities:
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=authorities)
         write(domain, subject, CERTIFICATE_AUTHORITY, fact)

@@ -45,10 +45,14 @@ def run(module: str, *words: object) -> subprocess.CompletedProcess[str]:
 
 
 def controller(
-    federation: LocalFederation, old: object = "", new: object = "", command: str = "check"
+    federation: LocalFederation,
+    old: object = "",
+    new: object = "",
+    command: str = "check",
+    domain: str = ROOT,
 ) -> subprocess.CompletedProcess[str]:
-    """Runs a command with a text of the root's settings replaced."""
-    text, draft = federation.config_path(ROOT).read_text(), federation.directory / "draft.toml"
+    """Runs a command with a text of a domain's settings replaced."""
+    text, draft = federation.config_path(domain).read_text(), federation.directory / "draft.toml"
     assert str(old) in text
     draft.write_text(text.replace(str(old), str(new), 1))
     return run("controller.main", command, "--config", draft)
@@ -69,7 +73,7 @@ def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalF
         (own, other, "this is controller global-control"),
         (certificates.authority(ROOT), certificates.authority(ZONE), "authority: "),
         (federation.directory / "genesis.bin", missing, "trust.genesis"),
-        (certificates.authority_file(ZONE), missing, "certificate_authority"),
+        (certificates.authority_file(ROOT), missing, "certificate_authority"),
         (federation.enrollment_address(ROOT), federation.address(ROOT), "has the same port"),
         (federation.address(ROOT), "203.0.113.7:7443", "cannot be bound"),
         ('kind = "sqlite"', 'etcd_binary = "no-etcd"', "etcd not found"),
@@ -90,16 +94,16 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
 
     process = federation.start_controller(ROOT)
     federation.wait_for_master(ROOT)
-    federation.install(ZONE)
+    zone = federation.start_controller(ZONE)
+    federation.wait_for_authority(ZONE)
     assert controller(federation).returncode == 0
+    zone.stop()
     process.stop()
     before = files_in(federation.directory)
     unchanged = controller(federation)
     assert (unchanged.returncode, unchanged.stderr) == (0, "")
-    edited = controller(federation, 'mode = "continuous"', 'mode = "manual"')
-    assert (edited.returncode, "warning: sync of zone-1 is manual" in edited.stderr) == (0, True), (
-        edited
-    )
+    edited = controller(federation, "[log]", '[sync]\nmode = "manual"\n[log]', domain=ZONE)
+    assert (edited.returncode, "warning: [sync] is manual" in edited.stderr) == (0, True), edited
     assert files_in(federation.directory) == before
 
 

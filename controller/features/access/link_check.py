@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.fleet.facts import home_of
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, find_home
-from controller.replica.children import children_of, refused_children
+from controller.replica.children import children_of
 from controller.replica.replica import Replica
 from souverix.trust.identity import Identity, Kind
 from souverix.v1 import access_pb2
@@ -26,7 +26,7 @@ def _why_no_child(replica: Replica, caller: Identity) -> str:
         return (
             f"{caller.principal} of domain {caller.domain} is not a child of {config.controller.id}"
         )
-    return refused_children(config, state).get(caller.name, "")
+    return ""
 
 
 def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:

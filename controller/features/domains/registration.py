@@ -14,7 +14,7 @@ from cryptography import x509
 from controller.auth.caller import Caller
 from controller.features.domains.api import check_new_spec, require_depth, require_new
 from controller.features.domains.governance import check_sync, write_domain
-from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_along, trust_key, trust_of
+from controller.fleet.trust import DomainTrust, trust_along, trust_key, trust_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.authority_files import TreePosition, check_position
@@ -45,7 +45,9 @@ class ChildRegistration(Part):
         Raises `InvalidWrite` for an invalid request, `NotFound` for an unknown parent, `AlreadyExists` if an id is
         taken or the request contradicts the registered child, and `WrongState` for a revoked key.
         """
-        child = _declaration(request, self._own_domain)
+        # The default goes into the request, which may be forwarded to another domain's controller.
+        request.spec.parent = request.spec.parent or self._own_domain
+        child = _declaration(request)
         domain, parent = child.domain, child.spec.parent
         ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
         check_domain(self._state, parent)
@@ -149,10 +151,10 @@ class ChildRegistration(Part):
             ) from error
 
 
-def _declaration(request: domain_pb2.RegisterChildRequest, own_domain: str) -> DomainDeclaration:
+def _declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     """Validates a request and fills in the defaults. Raises `InvalidWrite`."""
     domain = check_id(request.domain_id, "domain_id")
-    parent = check_id(request.spec.parent or own_domain, "spec.parent")
+    parent = check_id(request.spec.parent, "spec.parent")
     check_new_spec(request.spec)
     check_sync(request.sync)
     check_text(request.reason, "reason")
@@ -194,10 +196,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
 
 def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
     """Raises `AlreadyExists` if the domain has never had this CA."""
-    # After many rotations the oldest CAs are forgotten, and this may be one of them.
-    is_history_complete = len(trust.withdrawn) < MAX_WITHDRAWN
-    known = {*map(key_hash_of, trust.certificates), *trust.withdrawn}
-    if is_history_complete and key_hash_of(ca) not in known:
+    if trust.never_had(key_hash_of(ca)):
         raise AlreadyExists(
             f"{trust.fact.domain} is already registered with a different CA",
             domain=trust.fact.domain,

@@ -8,7 +8,6 @@ import logging
 from controller.config.differences import Difference, differences
 from controller.pki.authority_files import authority_differences
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_SPEC
 from federation.state.state import Applied
 
 _log = logging.getLogger(__name__)
@@ -29,7 +28,7 @@ class SettingsReporter:
             await asyncio.Event().wait()
 
     def _on_commit(self, applied: Applied) -> None:
-        if applied.authority_changed or applied.of(DOMAIN_SPEC):
+        if applied.authority_changed:
             self._report()
 
     def _report(self) -> None:

@@ -260,5 +260,5 @@ class MoveMethods(Part):
                 "versions that do not depend on the parent first"
             )
         if self._replica.credentials is not None and not published_authorities(state, move.source):
-            yield f"the authority of {move.source} is not stated: set certificate_authority in its [[children]]"
+            yield f"{move.source} has no registered CA: add it with `souverixctl federation register-child --ca-cert`"
         yield from (each for each in rotations(state, move.parent) if each not in found)

@@ -12,7 +12,6 @@ from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import site_of
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
-from controller.replica.children import refused_children
 from controller.replica.replica import Replica
 from controller.replica.retention import history_of
 from controller.rpc.scopes import domain_filter
@@ -195,8 +194,7 @@ class ControllerService(Part):
     async def _peer(self, view: PeerView) -> controller_pb2.Peer:
         exchanged = await asyncio.to_thread(self._ledger.peer, view.controller)
         debt, now_ms = view.debt, wall_clock_ms()
-        is_refused = view.controller in refused_children(self._replica.config, self._replica.state)
-        if debt is None and exchanged is not None and not is_refused:
+        if debt is None and exchanged is not None:
             debt = self._debt_by_bundle(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,

@@ -1,4 +1,4 @@
-"""Writes what a new controller needs first: the genesis at the root, and the domains and keys of configured children.
+"""Writes what a new controller needs first: at the root, the genesis and the root domain's CA.
 
 Runs when a mastership begins, and writes only what is missing.
 """
@@ -7,41 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from controller.config.differences import is_left_over
-from controller.config.sections import ChildSection, ConfigError
-from controller.config.upstream import SyncSection
+from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_missing
 from controller.fleet.audit.entries import write_audit
 from controller.pki.root_of_trust import is_genesis_waiting
-from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.events.aspects import (
-    AUTHORITY,
-    CHILD_CONTROLLER,
     DOMAIN_SPEC,
     EXISTENCE,
     GENESIS,
-    KEY_GRANT,
 )
-from federation.events.chain import key_id_of
-from federation.events.identifiers import Key
 from federation.writes.domains import (
     DEFAULT_STRATEGY,
-    DomainDeclaration,
-    declare_child,
-    full_autonomy,
 )
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import new_key
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
+from souverix.v1 import audit_pb2, domain_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +46,7 @@ class Bootstrap:
 
 
 async def _write_missing(replica: Replica, journal: Journal) -> None:
-    """Writes the genesis, the children's domains and the authorities if they are missing. Raises `ConfigError`."""
+    """Writes the genesis and the root domain's CA if they are missing. Raises `ConfigError`."""
     config = replica.config
     principal = f"controller:{config.controller.id}"
     if config.trust.genesis and config.controller.domain not in replica.state.authority.records:
@@ -71,32 +58,7 @@ async def _write_missing(replica: Replica, journal: Journal) -> None:
         await journal.submit(
             partial(_audit_not_enforced, own=config.controller.domain, principal=principal)
         )
-    for child in config.children:
-        await journal.submit(
-            partial(_declare_child, child=child, replica=replica, principal=principal)
-        )
-        if _lacks_child_fact(replica, child):
-            await journal.submit(
-                partial(_write_child_fact, domain=child.domain, principal=principal)
-            )
     await publish_missing(replica, journal)
-
-
-def _lacks_child_fact(replica: Replica, child: ChildSection) -> bool:
-    """Tells whether a configured child would be none any more without its section."""
-    state, domain = replica.state, child.domain
-    record = state.authority.records.get(domain)
-    return (
-        record is not None
-        and record.controller == child.controller
-        and CHILD_CONTROLLER.read(state, domain, f"domains/{domain}") is None
-        and child.controller not in refused_children(replica.config, state)
-    )
-
-
-def _write_child_fact(proposal: Proposal, domain: str, principal: str) -> None:
-    fact = facts_pb2.ChildController()
-    proposal.write(domain, f"domains/{domain}", CHILD_CONTROLLER, fact, principal=principal)
 
 
 def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
@@ -172,79 +134,3 @@ def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: st
     existence = facts_pb2.Existence(exists=True, reason="genesis")
     existence.time.FromMilliseconds(proposal.wall_ms)
     proposal.write(domain, subject, EXISTENCE, existence, principal=principal)
-
-
-def _declare_child(
-    proposal: Proposal, child: ChildSection, replica: Replica, principal: str
-) -> None:
-    """Declares a child's domain, or grants a new key in it. Does neither for a child whose ids are taken."""
-    state = replica.state
-    if is_left_over(state, child):
-        return
-    if reason := refused_children(replica.config, state).get(child.controller):
-        _log.error(
-            "refusing a configured child", extra={"child": child.controller, "reason": reason}
-        )
-        return
-    public_key = bytes.fromhex(child.public_key)
-    record = audit_pb2.AuditRecord(
-        principal=principal,
-        resource=f"domains/{child.domain}",
-        source="configuration",
-        outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        details={"controller": child.controller, "key_id": key_id_of(public_key)},
-    )
-    if not state.siblings(Key(child.domain, f"domains/{child.domain}", AUTHORITY)):
-        declaration = _declaration(child, replica.config.controller.domain, public_key)
-        parent_term = state.authority.term_of(replica.config.controller.domain)
-        declare_child(
-            partial(proposal.write, principal=principal),
-            declaration,
-            (),
-            parent_term,
-            proposal.wall_ms,
-        )
-        record.action = "domain.declared"
-    elif not state.keys.knows(child.controller, key_id_of(public_key)):
-        grant = new_key(state, child.controller, child.domain, public_key)
-        subject = f"controllers/{child.controller}"
-        proposal.write(child.domain, subject, KEY_GRANT, grant, principal=principal)
-        record.action = "key.granted"
-    else:
-        return
-    write_audit(proposal, record, domain=replica.config.controller.domain)
-
-
-def _declaration(child: ChildSection, parent: str, public_key: bytes) -> DomainDeclaration:
-    section = child.sync or SyncSection()
-    sync = authority_pb2.SyncStrategy(
-        mode=_constant("SYNC_MODE", section.mode), batch_size=section.batch_size
-    )
-    if section.frequency_s:
-        sync.frequency.FromTimedelta(timedelta(seconds=section.frequency_s))
-    autonomy = full_autonomy()
-    for flag, is_granted in child.autonomy.stated().items():
-        setattr(autonomy, flag, is_granted)
-    strategy = child.conflict_strategy
-    level = authority_pb2.AuthorityLevel.Value(_constant("AUTHORITY_LEVEL", child.level))
-    return DomainDeclaration(
-        domain=child.domain,
-        spec=domain_pb2.DomainSpec(
-            parent=parent,
-            display_name=child.display_name or child.domain,
-            kind=_constant("DOMAIN_KIND", child.kind),
-            conflict_strategy=_constant("CONFLICT_STRATEGY", strategy) if strategy else None,
-        ),
-        master_of_record=child.master_of_record or child.controller,
-        level=level,  # type: ignore[arg-type]
-        controller=child.controller,
-        public_key=public_key,
-        autonomy=autonomy,
-        sync=sync,
-        reason="declared by configuration",
-    )
-
-
-def _constant(enum: str, value: str) -> str:
-    """Returns the protocol's name for a word of the configuration."""
-    return f"{enum}_{value.upper().replace('-', '_')}"

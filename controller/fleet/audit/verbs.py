@@ -43,7 +43,6 @@ _VERBS: Final = {
     "constraints.overridden": "override",
     "certificate.renewed": "renew",
     "key.rotated": "rotate",
-    "key.granted": "grant",
     "authority.transferred": "transfer",
 }
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig
-from controller.replica.children import children_of, refused_children
+from controller.replica.children import children_of
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
 from federation.state.retirement import why_retired
@@ -63,11 +63,8 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
 
 
 def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
-    """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a refused or a
-    retired child.
-    """
-    retired = why_retired(state, state.authority.domain_served_by(controller) or "")
-    if reason := retired or refused_children(config, state).get(controller):
+    """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a retired child."""
+    if reason := why_retired(state, state.authority.domain_served_by(controller) or ""):
         raise WrongState(reason, controller=controller)
     own_domain = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:

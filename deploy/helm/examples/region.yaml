@@ -25,15 +25,9 @@ controller:
       copies: s3://bucket/region-a
     webhooks:
       - {name: pager, url: "https://pager.example.net/hook", secret_file: /etc/souverix/webhooks/pager}
-    children:
-      - controller: edge-zone-a1-control
-        domain: edge-zone-a1
-        public_key: "2222222222222222222222222222222222222222222222222222222222222222"
-        certificate_authority: /etc/souverix/config/edge-zone-a1-ca.pem
-        sync: {mode: continuous, batch_size: 1000}
-  # With `--set-file`, Helm reads them from files.
-  files:
-    edge-zone-a1-ca.pem: ""
+    downstream:
+      domains:
+        - {domain: edge-zone-a1, batch_size: 1000}
   service:
     type: LoadBalancer
   backupStorage:

@@ -20,11 +20,14 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
 PLAYBOOK = Path(__file__).parents[3] / "deploy" / "ansible"
 
 CONTROLLERS = {"control-1": "192.0.2.1", "control-2": "192.0.2.2", "control-3": "192.0.2.3"}
-NODES = {"edge-1": "192.0.2.11", "edge-2": "192.0.2.12"}
+NODES = {"edge-1": "192.0.2.11"}
 
 #: Ansible, and what it installs on hosts that reach a mirror. The version is that of Debian 12, the oldest one that the
 #: role supports.
-INSTALLED = ("ansible-core", "etcd-server", "python3-apt")
+INSTALLED = ("ansible-core", "etcd-server", "openssl", "python3-apt")
+
+#: Gathers the facts of each host once, instead of in all five runs.
+CACHE_FACTS = "export ANSIBLE_GATHERING=smart ANSIBLE_CACHE_PLUGIN=jsonfile ANSIBLE_CACHE_PLUGIN_CONNECTION=/tmp/facts"
 
 #: Prints a run of the playbook. From its first change on, one read follows the other, and none may fail.
 PLAY_AND_READ = """
@@ -82,7 +85,7 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     (directory / "hosts.yml").write_text(inventory())
 
     def run(command: str) -> str:
-        return operator.run("sh", "-c", f"cd {directory} || exit; {command}")
+        return operator.run("sh", "-c", f"cd {directory} || exit; {CACHE_FACTS}; {command}")
 
     def refusal(hosts: str) -> str:
         return run(f"! ansible-playbook -i {hosts} region.yml")

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import grpc
 
 from controller.config.sections import (
-    ChildSection,
     ControllerConfig,
     ControllerSection,
     ListenSection,
@@ -20,13 +19,40 @@ from controller.config.sections import (
     ParentSection,
     TrustSection,
 )
-from controller.config.upstream import AutonomySection, SyncSection
+from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
+from controller.scheduling.tasks import cancel_and_wait
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.v1 import domain_pb2
 from tests.processes import free_port
-from tests.unit.controller.harness import Controller
+from tests.unit.controller.harness import Controller, as_caller
 from tools.lab.waiting import DEADLINE_S, until
+
+
+class TreeController(Controller):
+    """A controller whose children are registered as soon as it runs and knows its own domain."""
+
+    def __init__(self, config: ControllerConfig, signer: Ed25519Signer) -> None:
+        super().__init__(config, signer)
+        self.unregistered: list[domain_pb2.RegisterChildRequest] = []
+
+    async def start(self, *arguments: Any, **options: Any) -> None:
+        await super().start(*arguments, **options)
+        if self.unregistered:
+            registering = asyncio.create_task(self._register_children())
+            self._stack.push_async_callback(cancel_and_wait, registering)
+            if self.state.authority.path_of(self.domain):
+                await registering
+
+    async def _register_children(self) -> None:
+        with self.replica.changes.subscribe() as changes:
+            while not self.state.authority.path_of(self.domain):
+                await changes.next(timeout_s=1.0)
+        admin = as_caller(next(iter(self.config.access.admins), "user:installer"))
+        while self.unregistered:
+            await self.api.register_child(self.unregistered[0], admin)
+            del self.unregistered[0]
 
 
 class Tree:
@@ -35,9 +61,9 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
-        self.places: dict[str, Controller] = {}
+        self.places: dict[str, TreeController] = {}
 
-    def __getitem__(self, domain: str) -> Controller:
+    def __getitem__(self, domain: str) -> TreeController:
         return self.places[domain]
 
     def add(
@@ -73,19 +99,19 @@ class Tree:
             else None,
         )
         if parent:
-            above = self.places[parent]
-            child = ChildSection(
-                controller,
-                domain,
-                signer.public_key.hex(),
+            sync = sync or SyncSection()
+            request = domain_pb2.RegisterChildRequest(
+                domain_id=domain,
+                controller=controller,
+                public_key=signer.public_key,
                 master_of_record=master,
-                autonomy=AutonomySection(True, not master, not master),
-                sync=sync,
+                autonomy={"can_operate_isolated": True} if master else None,
+                sync={"mode": f"SYNC_MODE_{sync.mode.upper()}", "batch_size": sync.batch_size},
             )
-            above.config = dataclasses.replace(
-                above.config, children=(*above.config.children, child)
-            )
-        place = Controller(config, signer)
+            if sync.frequency_s:
+                request.sync.frequency.FromTimedelta(timedelta(seconds=sync.frequency_s))
+            self.places[parent].unregistered.append(request)
+        place = TreeController(config, signer)
         self.places[domain] = place
         return place
 

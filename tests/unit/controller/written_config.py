@@ -47,14 +47,11 @@ addresses = ["127.0.0.1:7400", "localhost:7401"]
 mode = "periodic"
 frequency_s = 60
 
-[[children]]
-controller = "cell-1-control"
+[[downstream.domains]]
 domain = "cell-1"
-public_key = "{KEY}"
-kind = "cluster"
-
-[children.autonomy]
-can_modify_policies = true
+mode = "batch"
+frequency_s = 30
+batch_size = 7
 
 [agents]
 enrollment = "open"

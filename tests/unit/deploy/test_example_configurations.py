@@ -24,5 +24,3 @@ def test_example_configurations_fit_together() -> None:
         if config.parent is not None:
             parent = configs[config.parent.controller]
             assert config.parent.addresses[0] == parent.listen.address
-            declared = {child.controller: child.domain for child in parent.children}
-            assert declared[config.controller.id] == config.controller.domain

@@ -10,7 +10,6 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, rough_extent
 from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.facts import home_of
-from controller.replica.children import refused_children
 from federation.sync.phases import Phase
 from souverix.v1 import attention_pb2
 
@@ -123,27 +122,6 @@ def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Cond
         return
     subject = f"domains/{signal.child}"
     yield Condition(CHILD_LIMIT, domain, subject, severity, now_ms, message, _PEERS)
-
-
-CHILD_REFUSED = AttentionKind(
-    attention_pb2.ATTENTION_KIND_CHILD_REFUSED,
-    weight=15,
-    title="{id} is refused as a child of {domain}",
-    group="{count} children of {domain} are refused, because their ids are taken",
-    group_step="get attention --kind child-refused --domain {domain}",
-    dated=False,
-    from_log=False,
-)
-
-
-@probe()
-def probe_refused_children(context: ProbeContext) -> Iterator[Condition]:
-    """Yields the configured children whose ids are taken."""
-    for child, reason in refused_children(context.replica.config, context.replica.state).items():
-        subject, step = f"controllers/{child}", "souverixctl federation topology"
-        yield Condition(
-            CHILD_REFUSED, context.domain, subject, Severity.HIGH, context.now_ms, reason, step
-        )
 
 
 NODE_SYNC_DEBT = AttentionKind(

@@ -29,16 +29,15 @@ def probe_settings(context: ProbeContext) -> Iterator[Condition]:
     """Yields the settings of this replica that differ from the log."""
     config, state = context.replica.config, context.replica.state
     for each in (*differences(config, state), *authority_differences(config, state)):
-        if each.needs_attention:
-            yield Condition(
-                SETTINGS_DIFFER,
-                context.domain,
-                f"settings/{each.setting}",
-                Severity.LOW,
-                context.now_ms,
-                each.message,
-                each.next_step,
-            )
+        yield Condition(
+            SETTINGS_DIFFER,
+            context.domain,
+            f"settings/{each.setting}",
+            Severity.LOW,
+            context.now_ms,
+            each.message,
+            each.next_step,
+        )
 
 
 DOMAIN_RETIRED = AttentionKind(

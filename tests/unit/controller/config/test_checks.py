@@ -15,7 +15,7 @@ from controller.config.sections import (
     TlsSection,
     TrustSection,
 )
-from tests.unit.controller.written_config import KEY, ROOT, ZONE, loaded
+from tests.unit.controller.written_config import ROOT, ZONE, loaded
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,11 @@ from tests.unit.controller.written_config import KEY, ROOT, ZONE, loaded
             "log.kind is 'oracle', but must be one of etcd, sqlite",
         ),
         ('mode = "periodic"', 'mode = "daily"', "sync.mode is 'daily', but must be one of"),
-        ('kind = "cluster"', 'kind = "moon"', "children[0].kind is 'moon', but must be one of"),
+        (
+            'mode = "batch"',
+            'mode = "moon"',
+            "downstream.domains[0].mode is 'moon', but must be one of",
+        ),
         (
             'enrollment = "open"',
             'enrollment = "all"',
@@ -47,7 +51,7 @@ from tests.unit.controller.written_config import KEY, ROOT, ZONE, loaded
             "sync.frequency_s is -1.0, but must be at least 0",
         ),
         ('root_public_key = "', 'root_public_key = "zz', "but must be 64 hexadecimal digits"),
-        ('\npublic_key = "ab', '\npublic_key = "', "children[0].public_key is 'ababab"),
+        ('root_public_key = "ab', 'root_public_key = "', "trust.root_public_key is 'ababab"),
         (
             'addresses = ["127.0.0.1:7400", "localhost:7401"]',
             "addresses = []",
@@ -58,8 +62,6 @@ from tests.unit.controller.written_config import KEY, ROOT, ZONE, loaded
             'controller = "/"',
             "parent.controller is '/', but must be an id",
         ),
-        ('domain = "cell-1"', 'domain = "edge-a1"', "is already used by controller.domain"),
-        ('"cell-1-control"', '"edge-a1-control"', "is already used by controller.id"),
         ("127.0.0.1:7500", "127.0.0.1", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:65536", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:²", "but must be HOST:PORT"),
@@ -81,17 +83,13 @@ def test_value_that_cannot_be_is_refused_with_its_place(
     assert "controller.toml" in str(refused.value)
 
 
-def test_two_children_cannot_have_one_domain(tmp_path: Path) -> None:
-    again = f'\n[[children]]\ncontroller = "other"\ndomain = "cell-1"\npublic_key = "{KEY}"\n'
+def test_a_child_cannot_have_two_downstream_sections(tmp_path: Path) -> None:
+    again = '\n[[downstream.domains]]\ndomain = "cell-1"\n'
     with pytest.raises(
-        ConfigError, match=r"children\[1\].domain 'cell-1' is already used by children\[0\]"
+        ConfigError,
+        match=r"domains\[1\].domain 'cell-1' is already used by downstream.domains\[0\]",
     ):
         loaded(tmp_path, ZONE + again)
-
-
-def test_childs_own_sync_settings_are_checked_too(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"children\[0\].sync.mode"):
-        loaded(tmp_path, ZONE.replace("[agents]", '[children.sync]\nmode = "x"\n\n[agents]'))
 
 
 def test_only_the_root_has_a_genesis_and_only_the_others_a_parent(tmp_path: Path) -> None:

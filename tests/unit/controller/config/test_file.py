@@ -18,7 +18,7 @@ def test_little_is_required_and_the_rest_has_defaults(tmp_path: Path) -> None:
     assert config.controller.data_dir == Path("/var/lib/souverix")
     assert (config.log.kind, config.log.endpoints, config.log.lease_ttl_s) == ("etcd", (), 5.0)
     assert config.listen.address == "127.0.0.1:7400"
-    assert (config.parent, config.sync, config.children) == (None, None, ())
+    assert (config.parent, config.sync) == (None, None)
 
 
 def test_every_section_is_read(tmp_path: Path) -> None:
@@ -28,9 +28,13 @@ def test_every_section_is_read(tmp_path: Path) -> None:
     assert config.parent.addresses == ("127.0.0.1:7400", "localhost:7401")
     assert config.sync is not None
     assert (config.sync.mode, config.sync.frequency_s) == ("periodic", 60.0)
-    [child] = config.children
-    assert (child.domain, child.kind, child.level) == ("cell-1", "cluster", "local")
-    assert child.autonomy.stated() == {"can_modify_policies": True}
+    [child] = config.downstream.domains
+    assert (child.domain, child.mode, child.frequency_s, child.batch_size) == (
+        "cell-1",
+        "batch",
+        30,
+        7,
+    )
     assert config.agents.enrollment == "open"
 
 

@@ -41,11 +41,6 @@ identity = "siem.pem"
 name = "alerts"
 url = "https://hooks.corp/x"
 secret_file = "hook-secret"
-[[children]]
-controller = "a-control"
-domain = "a"
-public_key = "{KEY}"
-certificate_authority = "a-ca.pem"
 """
 
 

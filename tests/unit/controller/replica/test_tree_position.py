@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import ConfigError, ParentSection
-from controller.replica.children import refused_children
 from controller.replica.tree_position import FILE_NAME, position_problems
-from tests.unit.controller.harness import Controller
+from federation.state.names import lost_in
+from souverix.v1 import domain_pb2
+from tests.unit.controller.harness import as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import until
 
@@ -27,17 +28,6 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         await tree.start()
         await tree["zone"].create_policy("zone", "before", durable_at="global")
         yield tree
-
-
-async def list_the_zone(tree: Tree, parent: Controller) -> str:
-    """Starts a controller again with the zone among its children. Returns what `check` then says."""
-    await parent.stop()
-    children = (*parent.config.children, *tree["a"].config.children)
-    parent.config = replace(parent.config, children=children)
-    await parent.start()
-    await until(lambda: list(position_problems(parent.config)), "a problem")
-    [problem] = position_problems(parent.config)
-    return problem
 
 
 async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: Tree) -> None:
@@ -62,18 +52,14 @@ async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: T
     assert "global" in reply.receipt.durable_at
 
 
-async def test_a_region_that_lists_the_zone_of_another_is_told_and_keeps_the_root(
+async def test_a_region_that_registers_the_zone_of_another_is_told_and_keeps_the_root(
     tree: Tree,
 ) -> None:
-    problem = await list_the_zone(tree, tree["b"])
-    assert "has a domain zone elsewhere" in problem
-    assert CURE in problem
+    request = domain_pb2.RegisterChildRequest(
+        domain_id="zone", public_key=tree["zone"].signer.public_key
+    )
+    await tree["b"].api.register_child(request, as_caller())
+    await until(lambda: lost_in(tree["b"].state, "domains/zone"), "the name clash")
     reply = await tree["b"].create_policy("b", "after", durable_at="global")
     assert "global" in reply.receipt.durable_at
     assert tree["global"].state.authority.records["zone"].parent == "a"
-
-
-async def test_the_root_refuses_a_child_that_is_below_a_region(tree: Tree) -> None:
-    root = tree["global"]
-    assert "has a domain zone below a" in await list_the_zone(tree, root)
-    assert CURE in refused_children(root.config, root.state)["zone-control"]

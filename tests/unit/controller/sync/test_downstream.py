@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.downstream import DownstreamSection
+from controller.config.downstream import DomainDownstreamSection, DownstreamSection
 from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from souverix.v1 import (
@@ -129,8 +129,8 @@ async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tre
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
     top = tree.add("global")
     tree.add("zone", "global")
-    child = dataclasses.replace(top.config.children[0], downstream=DownstreamSection(batch_size=6))
-    top.config = dataclasses.replace(top.config, children=(child,))
+    child = DomainDownstreamSection(domain="zone", batch_size=6)
+    top.config = dataclasses.replace(top.config, downstream=DownstreamSection(domains=(child,)))
     await top.start()
     await until(lambda: "zone" in top.state.authority.records, "the child's domain")
     for number in range(20):

@@ -206,7 +206,7 @@ async def test_a_second_controller_with_an_id_works_on_below_its_parent(
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"domain": "global"}, "id of domain global belongs to a domain above"),
+        ({"domain_id": "global"}, "id of domain global is taken"),
         ({"controller": "global-control"}, "id of controller global-control belongs to"),
     ],
 )
@@ -214,30 +214,27 @@ async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
     siblings: Tree, change: dict[str, Any], said: str
 ) -> None:
     root, b = siblings["global"], siblings["b"]
-    siblings.add("zone", "b")
-    del siblings.places["zone"]
-    [child] = b.config.children
-    b.config = dataclasses.replace(b.config, children=(dataclasses.replace(child, **change),))
     await siblings.start()
+    child = {"domain_id": "zone", "controller": "zone-control", "public_key": bytes(range(32))}
+    with pytest.raises(grpc.aio.AioRpcError, match=said):
+        await call(b, "RegisterChild", **child | change)
     await in_sync(b, "after")
-    [item] = await items(b, 1, attention_pb2.ATTENTION_KIND_CHILD_REFUSED)
-    assert said in item.cause
     for place in (root, b):
         keys = place.replica.state.keys
         assert keys.domains_of("global-control") == {"global"}
         assert not keys.domains_of("zone-control")
 
 
-async def test_a_new_site_with_the_id_of_a_deleted_domain_is_told_so(siblings: Tree) -> None:
+async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: Tree) -> None:
     await siblings.start()
     root = siblings["global"]
     await create_domain(root, "zone", "global")
     await call(root, "DeleteDomain", name="domains/zone")
-    await root.stop()
     zone = siblings.add("zone", "global")
-    await root.start()
+    with pytest.raises(grpc.aio.AioRpcError, match="ids are never used again"):
+        await root.stub.RegisterChild(root.unregistered.pop(), metadata=PRINCIPAL)
     await zone.start()
-    said = "domain zone is deleted, and ids are never used again"
+    said = "is not a known peer of global-control"
     await until(lambda: said in zone.links.peers()[0].last_error, "the refusal")
     assert not root.replica.state.keys.domains_of("zone-control")
 

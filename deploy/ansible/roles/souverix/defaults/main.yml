@@ -8,10 +8,14 @@ souverix_packages: "{{ playbook_dir }}/../../build/packages"
 # settings of the controllers in DOMAIN/DOMAIN.toml there, and run the playbook again.
 souverix_fleet: "{{ playbook_dir }}/fleet"
 
-# Used once, when the role makes the keys of a new federation: its DNS name, and its administrators. If there is a
-# controller above, make the keys yourself (docs/how-to/install-with-ansible.md).
+# Used only in the first run: the DNS name of a new federation, and the region's administrators.
 souverix_trust_domain: fleet.example
 souverix_admins: [admin]
+
+# Used only in the first run: the parent controller (docs/how-to/install-with-ansible.md), and the authority level below
+# it. Empty: the region is the root of a new federation.
+souverix_parent: {}
+souverix_level: regional
 
 # The address of each host, for the others.
 souverix_address: "{{ ansible_facts.default_ipv4.address }}"

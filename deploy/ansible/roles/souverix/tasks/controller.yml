@@ -13,7 +13,7 @@
     group: souverix
     mode: "0700"
 
-# Also what its settings name, such as certificates of controllers below.
+# Also what its settings name, such as webhook secrets.
 - name: Copy the keys of the region
   ansible.builtin.copy:
     src: "{{ item }}"
@@ -72,14 +72,15 @@
   ansible.builtin.import_tasks: equip.yml
   when: souverix_started_hosts | length > 0 and inventory_hostname not in souverix_started_hosts
 
+# Before the start, so that a new controller does not start twice.
+- name: Restart changed controllers
+  ansible.builtin.meta: flush_handlers
+
 - name: Start the controller
   ansible.builtin.systemd:
     name: souverix-controller@{{ souverix_domain }}
     enabled: true
     state: started
-
-- name: Restart changed controllers
-  ansible.builtin.meta: flush_handlers
 
 - name: Wait until it serves
   ansible.builtin.command:

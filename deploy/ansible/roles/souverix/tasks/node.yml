@@ -45,14 +45,15 @@
         https_proxy: "{{ souverix_https_proxy }}"
         no_proxy: "{{ souverix_no_proxy }}"
 
+# Before the start, so that a new agent does not start twice.
+- name: Restart changed agents
+  ansible.builtin.meta: flush_handlers
+
 - name: Start the agent
   ansible.builtin.systemd:
     name: souverix-node
     enabled: true
     state: started
-
-- name: Restart changed agents
-  ansible.builtin.meta: flush_handlers
 
 - name: Wait until it has reached its controller
   ansible.builtin.command:

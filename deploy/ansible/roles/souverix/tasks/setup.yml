@@ -5,14 +5,21 @@
     state: directory
     mode: "0700"
 
-- name: Make the keys and settings of the controller
-  ansible.builtin.shell:
-    cmd: |
-      set -e
-      umask 077
-      head -c 24 /dev/urandom | base64 > passphrase
-      souverix-controller setup {{ souverix_domain }} --host {{ souverix_controller_addresses[0] }} \
-        --trust-domain {{ souverix_trust_domain }} --admin {{ (souverix_admins + ['ansible']) | join(' --admin ') }} \
-        --passphrase-file passphrase
+- name: Create the controller's keys
+  ansible.builtin.command:
+    argv:
+      - sh
+      - "{{ role_path }}/files/create-keys.sh"
+      - "{{ souverix_domain }}"
+      - "{{ souverix_trust_domain }}"
+      - "{{ souverix_parent.ca if souverix_parent else '' }}"
     chdir: "{{ souverix_fleet }}"
     creates: "{{ souverix_fleet }}/{{ souverix_domain }}"
+
+# From then on, the operator edits this file.
+- name: Write the controller's initial settings
+  ansible.builtin.template:
+    src: initial-settings.toml.j2
+    dest: "{{ souverix_settings }}"
+    mode: "0644"
+  when: souverix_settings is not exists

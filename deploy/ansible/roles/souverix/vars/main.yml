@@ -10,6 +10,7 @@ souverix_servers: "{{ souverix_controller_addresses | product([':7443']) | map('
 
 # The settings of the controllers, on the machine of the operator.
 souverix_settings: "{{ souverix_fleet }}/{{ souverix_domain }}/{{ souverix_domain }}.toml"
+souverix_public_keys: "{{ souverix_fleet }}/{{ souverix_domain }}/public"
 
 souverix_data_dir: >-
   {{ lookup('ansible.builtin.file', souverix_settings) | regex_findall('(?m)^data_dir *= *.(/[^" ]*)') | first }}

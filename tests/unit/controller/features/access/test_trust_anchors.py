@@ -16,14 +16,14 @@ from controller.fleet.trust import MAX_AUTHORITIES
 from controller.pki.authority_files import (
     AuthorityFile,
     authority_differences,
-    position_of,
     read_authorities,
 )
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.authority import Authority
+from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_authority, write_file
+from souverix.trust.keys import new_tls_key
 from tests.certificates import authority_below
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -31,12 +31,8 @@ from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 
-ROOT, ZONE, SIBLING = "global", "edge-zone-a1", "edge-zone-a2"
-PLANS = [
-    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan(ZONE, ROOT, log="sqlite"),
-    DomainPlan(SIBLING, ROOT, log="sqlite"),
-]
+ROOT = "global"
+PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 
 
 class Top:
@@ -50,8 +46,11 @@ class Top:
     def authority(self, domain: str) -> Authority:
         return read_authority(self.certificates.authority(domain), None, self.now)
 
-    def successor(self, domain: str, above: str = ROOT) -> Authority:
-        return authority_below(self.authority(above), domain, self.now)
+    def foreign(self) -> Authority:
+        """Returns a CA for the root domain of another federation."""
+        return authority_below(
+            new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now
+        )
 
     def keep(self, domain: str, *authorities: Authority) -> None:
         pem = to_pem(c for authority in authorities for c in authority.intermediates)
@@ -82,31 +81,29 @@ async def top(tmp_path: Path) -> AsyncIterator[Top]:
 
 
 async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
-    before, count = top.known(ZONE), top.statements()
-    file, state = AuthorityFile(ZONE, top.certificates.authority_file(ZONE)), top.replica.state
-    assert before == serials(top.authority(ZONE))
+    before, count = top.known(ROOT), top.statements()
+    file, state = AuthorityFile(ROOT, top.certificates.authority_file(ROOT)), top.replica.state
+    assert before == serials(top.authority(ROOT))
     assert not list(authority_differences(top.replica.config, state))
-    top.keep(ZONE, top.successor(ZONE), top.authority(ZONE))
+    top.keep(ROOT, top.foreign(), top.authority(ROOT))
     await publish_missing(top.replica, top.replica.journal())
     settings = [each.setting for each in authority_differences(top.replica.config, state)]
-    assert settings == [f"children[{ZONE}].certificate_authority"]
+    assert settings == ["trust.certificate_authority"]
     file.path.unlink()
     await publish_missing(top.replica, top.replica.journal())
-    assert (top.known(ZONE), top.statements()) == (before, count)
+    assert (top.known(ROOT), top.statements()) == (before, count)
 
 
 async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: Top) -> None:
-    file = AuthorityFile(ZONE, top.certificates.authority_file(ZONE))
-    assert top.replica.credentials is not None
-    place = position_of(ZONE, ROOT, top.replica.credentials, top.replica.state)
-    elsewhere = authority_below(top.authority(SIBLING), ZONE, top.now)
-    many = [top.successor(ZONE) for _ in range(MAX_AUTHORITIES + 1)]
+    file = AuthorityFile(ROOT, top.certificates.authority_file(ROOT))
+    zone = authority_below(top.authority(ROOT), "zone", top.now)
+    many = [top.authority(ROOT)] * (MAX_AUTHORITIES + 1)
     for said, pem in (
         ("no certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
-        ("1 to 4 are expected", to_pem(top.authority(SIBLING).intermediates)),
+        ("1 to 4 are expected", to_pem([zone.certificate])),
         ("1 to 4 are expected", to_pem(each.certificate for each in many)),
-        ("global > edge-zone-a2 > edge-zone-a1", to_pem(elsewhere.intermediates)),
+        ("root", to_pem(top.foreign().intermediates)),
     ):
         write_file(file.path, pem, private=False)
         with pytest.raises(ConfigError, match=f"{file.path.name}.*{said}"):
-            read_authorities(file, place)
+            read_authorities(file, top.replica.credentials)

@@ -21,7 +21,7 @@ from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.calls import READ_PREFIXES
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import AGENT_KEY, ATTESTATION, CHILD_CONTROLLER, POLICY
+from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -290,7 +290,7 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
 
 async def write_federation(check: Auditor, top: Controller, federation: Federation) -> None:
     zone = await federation.start_below(top, "z-control", "z", master=top.name)
-    await top.write(Key("z", "domains/z", CHILD_CONTROLLER), CHILD_CONTROLLER.message())
+
     await top.create_policy("z", "p")
     await zone.write(Key("z", "policies/p", POLICY), POLICY.message(version="v2"), unconfirmed=True)
     at_zone = Auditor(zone.stub)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.config.differences import differences
-from controller.config.upstream import AutonomySection, SyncSection
+from controller.config.upstream import SyncSection
 from controller.sync.autonomy import is_bound
 from federation.errors import EtagMismatch, InvalidWrite, WrongState
 from federation.writes.domains import full_autonomy
@@ -27,17 +27,11 @@ CONTINUOUS, PERIODIC, MANUAL = (
 
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    """The root, and a zone whose entry states nothing. They are not started yet."""
+    """The root and a zone. They are not started yet."""
     async with tree_in(tmp_path) as running:
         running.add("global")
         running.add("zone", "global")
-        state_in_entry(running["global"], autonomy=AutonomySection())
         yield running
-
-
-def state_in_entry(parent: Controller, **settings: Any) -> None:
-    children = (dataclasses.replace(parent.config.children[0], **settings),)
-    parent.config = dataclasses.replace(parent.config, children=children)
 
 
 async def update(place: Controller, domain: str = "zone", **fields: Any) -> Any:
@@ -92,37 +86,20 @@ async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_
     assert "the log counts" in differences(zone.config, zone.state)[0].message
 
 
-async def test_edited_settings_change_nothing_and_are_reported(
+async def test_a_setting_that_differs_from_the_log_is_reported(
     tree: Tree, caplog: pytest.LogCaptureFixture
 ) -> None:
-    top = tree["global"]
-    await top.start()
-    await until(lambda: "zone" in top.state.authority.records, "the declaration")
-    assert differences(top.config, top.state) == []
-    await top.stop()
-    state_in_entry(
-        top,
-        autonomy=AutonomySection(can_modify_policies=False),
-        sync=SyncSection("periodic"),
-        conflict_strategy="master-wins",
-        level="autonomous",
-    )
-    await top.start()
+    zone = tree["zone"]
+    zone.config = dataclasses.replace(zone.config, sync=SyncSection(batch_size=7))
+    await tree.start()
 
-    assert record_at(top).autonomy == full_autonomy()
-    await top.clock.advance(seconds=3)
-    items = (await top.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())).items
+    await zone.clock.advance(seconds=3)
+    items = (await zone.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())).items
     assert {item.kind for item in items} == {attention_pb2.ATTENTION_KIND_SETTINGS_DIFFER}
-    assert caplog.messages.count("a setting differs from the log") == 4
+    assert caplog.messages.count("a setting differs from the log") == 1
 
-    flags = {"can_operate_isolated": True}
-    await update(top, autonomy=flags, sync={**PERIODIC, "frequency": timedelta(minutes=15)})
-    domain = {
-        "name": "domains/zone",
-        "spec": {"conflict_strategy": "CONFLICT_STRATEGY_MASTER_WINS"},
-    }
-    await top.api.update_domain(domain_pb2.UpdateDomainRequest(domain=domain), as_caller())
-    assert [each.setting for each in differences(top.config, top.state)] == ["children[zone].level"]
+    await update(tree["global"], sync={"batch_size": 7})
+    await until(lambda: not differences(zone.config, zone.state), "the log to match the setting")
 
 
 async def test_a_change_that_could_have_no_effect_is_refused(tree: Tree) -> None:

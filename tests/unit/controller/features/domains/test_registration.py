@@ -266,6 +266,15 @@ async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(
             await register(root, spec={"parent": parent})
 
 
+async def test_the_default_parent_survives_forwarding(tmp_path: Path) -> None:
+    async with tree_in(tmp_path) as tree:
+        tree.add("global")
+        region = tree.add("region", "global", master="global-control")
+        await tree.start()
+        reply = await register(region)
+        assert (reply.receipt.controller, reply.domain.parent) == ("global-control", "region")
+
+
 async def test_only_a_domain_admin_of_the_parent_may_register(tmp_path: Path) -> None:
     async with neighbours_in(tmp_path) as fleet:
         for role_in_zone_a, parent, status in (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import itertools
 import shutil
 from collections.abc import AsyncIterator
@@ -299,14 +298,12 @@ async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(
     await region.api.delete_domain(deletion, ALICE)
     await shows(tree["global"])
 
-    await region.stop()
     shutil.rmtree(tree["zone"].directory)
-    region.config = dataclasses.replace(region.config, children=())
     newcomer = tree.add("zone", "region")
-    await region.start()
+    with pytest.raises(AlreadyExists, match="zone is retired"):
+        await region.api.register_child(region.unregistered.pop(), ALICE)
     await newcomer.start()
 
-    assert "zone is retired" in (await shows(region, "CHILD_REFUSED"))["CHILD_REFUSED"]
     assert "needs a new one" in (await shows(newcomer, "DOMAIN_RETIRED"))["DOMAIN_RETIRED"]
     assert not region.state.keys.knows(newcomer.name, newcomer.signer.key_id)
 

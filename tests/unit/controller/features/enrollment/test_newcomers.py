@@ -96,7 +96,6 @@ async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(
     async with enrolling(federation) as parent:
         assert await child.join(token) == grant
         state = parent.replica.state
-        assert not load_config(federation.config_path(DOMAIN)).children
         assert children(parent) == {"region-a-control": "region-a"}
         assert state.authority.records["region-a"].level == level
         assert state.keys.domains_of_key("region-a-control", child.signer.key_id) == {"region-a"}

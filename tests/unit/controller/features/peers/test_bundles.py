@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from controller.config.sections import ChildSection
 from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
@@ -73,9 +71,8 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
                 p.write(ROOT, name, POLICY, spec, principal="user:alice") for name in names
             ]
         )
-    child = ChildSection(zone.name, zone.domain, zone.signer.public_key.hex())
-    config, blobs = replace(root.config, children=(child,)), BlobStore(root.directory / "values")
-    peer = peer_of(config, root.state, zone.name)
+    blobs = BlobStore(root.directory / "values")
+    peer = peer_of(root.config, root.state, zone.name)
     order = ExportOptions(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
     payloads = payloads_of(root)
     export = exporting(root.replica, blobs, payloads, root.signer, order, root.directory)

@@ -113,7 +113,7 @@ class Tree:
 
 @contextlib.asynccontextmanager
 async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
-    """Runs all three. The root's file of its authority is also its list of trusted ones, as `setup` has made it."""
+    """Runs all three. The root's file of its authority is also its list of trusted ones, as in the Ansible role."""
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.03)
     domains = [plan.domain for plan in PLANS]

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from controller.config.sections import ChildSection
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
@@ -109,10 +108,6 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
         top = await federation.start_root()
         zone = federation.add(ZONE_CONTROL, ZONE, top.name)
         await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
-        await top.stop()
-        child = ChildSection(zone.name, ZONE, zone.signer.public_key.hex())
-        top.config = dataclasses.replace(top.config, children=(child,))
-        await top.start()
         assert zone.config.parent is not None
         parent = dataclasses.replace(zone.config.parent, public_key=top.signer.public_key.hex())
         zone.config = dataclasses.replace(zone.config, parent=parent)

@@ -1,0 +1,38 @@
+"""`souverix-controller issue-user` issues a certificate on the controller's host, without a token."""
+
+from __future__ import annotations
+
+import shutil
+
+from controller.config.named_files import KEY_DIRECTORY
+from controller.pki.key_store import KeyStore
+from controller.scheduling.steady_clock import utc_now
+from souverix.trust.files import TrustFiles, write_authority
+from souverix.trust.keys import to_pem
+from tests.certificates import authority_below
+from tests.fleet.fleet import Fleet
+
+
+def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet: Fleet) -> None:
+    root = fleet.root
+    root.stop()
+    command = ("issue-user", "bob", "--config", root.settings_file, "--out")
+
+    def issuer(out: str) -> object:
+        root.run(*command, fleet.directory / out)
+        return TrustFiles.in_directory(fleet.directory / out).read().certificates[1]
+
+    active = KeyStore(root.data_dir).authority(utc_now())
+    assert active is not None
+    configured, ca_dir = authority_below(active, "other", utc_now()), fleet.directory / "ca"
+    ca_dir.mkdir()
+    write_authority(ca_dir, configured.certificates, to_pem(configured.key))
+    tls_dir = shutil.copytree(root.data_dir / KEY_DIRECTORY, fleet.directory / "tls")
+    root.configure({"authority.directory": str(ca_dir), "tls.directory": str(tls_dir)})
+    assert issuer("from-key-store") == active.certificate
+
+    shutil.rmtree(root.data_dir)
+    assert "start it first" in root.run(*command, fleet.directory / "unaudited", code=1).err
+
+    root.data_dir.mkdir()
+    assert issuer("from-files") == configured.certificate

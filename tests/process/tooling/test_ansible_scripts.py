@@ -1,0 +1,67 @@
+"""The Ansible role's shell scripts. tests/release/hosts/test_ansible_region.py runs the whole role."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from controller.features.rotation.reconciler import SPARE
+from controller.pki.key_store import AUTHORITY, KeyStore
+from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.files import read_authority
+from souverix.trust.keys import read_signing_key, read_tls_key
+
+ROLE = Path(__file__).parents[3] / "deploy/ansible/roles/souverix"
+
+
+def create_keys(directory: Path, domain: str, parent_ca: str = "") -> int:
+    """Runs the script and returns its exit code."""
+    command = ["sh", str(ROLE / "files/create-keys.sh"), domain, "fleet.example", parent_ca]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return subprocess.call(command, cwd=directory, env={**os.environ, "PATH": path})
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
+    assert create_keys(tmp_path, "global") == 0
+    files = files_in(tmp_path)
+    private = [
+        path for path, data in files.items() if b"PRIVATE KEY" in data or b"SECRET-KEY" in data
+    ]
+    assert [stat.S_IMODE(path.stat().st_mode) for path in private] == [0o600] * 5
+    for name, read in (("ca-key.pem", read_tls_key), ("root-key.pem", read_signing_key)):
+        pem = files[tmp_path / "global/offline" / name]
+        read(pem, files[tmp_path / "global.passphrase"].strip())
+        with pytest.raises(KeyUnreadable):
+            read(pem)
+
+    assert create_keys(tmp_path, "global") != 0
+    assert create_keys(tmp_path, "region-a", "missing/ca") != 0
+    assert files_in(tmp_path) == files
+
+    assert create_keys(tmp_path, "region-a", "global/ca") == 0
+    assert read_authority(tmp_path / "region-a/ca", None, utc_now()).path == ("global", "region-a")
+
+
+@pytest.mark.parametrize(("entry", "says"), [(AUTHORITY, "rotated\n"), (f"{SPARE}1", "")])
+def test_the_ansible_role_sees_that_the_key_store_has_the_authority(
+    tmp_path: Path, entry: str, says: str
+) -> None:
+    tasks = ROLE / "tasks/log_kind.yml"
+    script = yaml.safe_load(tasks.read_text())[0]["ansible.builtin.shell"]["cmd"]
+    script = script.replace("{{ souverix_data_dir }}", str(tmp_path))
+    script = script.replace("{{ souverix_domain }}", "no-such-domain")
+    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {entry: b"pem"})
+    ran = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+    assert ran.stdout == says
