@@ -176,7 +176,10 @@ class History:
         self.hint = (hint, route.address) if hint else None
         self._note(self._refusals, route)
         self._round.add(route)
-        is_left = any(each not in self._round and not self._is_detour(each) for each in routes)
+        is_news &= not any(hint in (each.address, each.target) for each in self._round)
+        is_left = any(
+            each not in self._round and not self._is_detour(each) for each in self.ordered(routes)
+        )
         self._round_goes_on = not is_repeated and (is_left or is_news)
         return self._round_goes_on
 

@@ -95,6 +95,15 @@ def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_th
     assert history.ordered([A, other, unknown]) == [other, unknown, A]
 
 
+def test_a_round_ends_with_the_standby_that_still_names_a_dead_leader() -> None:
+    """Otherwise there is nothing left to dial, and the caller gets "no address" instead of the standby's answer."""
+    history = History()
+    for routes in ([A, B], [A, B, *routes_to(NAME, [A.target], is_hinted=True)]):
+        Race(history).failed(A)
+        history.connected(B, 0.01)
+        assert not history.refused(B, A.target, routes)
+
+
 @pytest.mark.parametrize(
     ("hint", "uses_tls", "is_usable"),
     [
