@@ -38,9 +38,15 @@ def federation(
 
 
 def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalFederation) -> None:
-    root = Ctl.at(federation, ROOT)
-    # A write must outlast an election.
-    zone = Ctl.at(federation, ZONE, SOUVERIX_RETRY_FOR="60s")
+    root, zone = Ctl.at(federation, ROOT), Ctl.at(federation, ZONE)
+
+    def create_policy(name: str) -> None:
+        """Retries while there is no leader. The request id makes that safe."""
+        eventually(
+            lambda: zone(
+                "create", "policy", f"{ZONE}/{name}", "--config", f"{name}=1", "--request-id", name
+            )
+        )
 
     # A node enrolls in the zone, and the root can send it commands.
     federation.start_agent(ZONE, NODE)
@@ -56,10 +62,10 @@ def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalF
     assert "user:mallory has no role" in stranger("get", "nodes", code=ExitCode.DENIED).err
 
     # The zone's leader is killed right after it has acknowledged a write. The other replica takes the next one.
-    zone("create", "policy", f"{ZONE}/before", "--config", "channel=11")
+    create_policy("before")
     leader = federation.wait_for_master(ZONE)
     federation.processes[f"{ZONE}/r{leader}"].kill()
-    zone("create", "policy", f"{ZONE}/after", "--config", "band=5")
+    create_policy("after")
 
     # The new leader syncs both writes to the root, and the node reconnects to it.
     @eventually

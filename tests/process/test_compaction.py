@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
-from tools.lab.clients import PRINCIPAL, Clients
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
@@ -27,7 +27,8 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
         DomainPlan(TOP, kind="global", level="global", log="embedded", log_budget_mib=1),
         DomainPlan(CHILD, parent=TOP, kind="region", level="regional", log="sqlite"),
     ]
-    with LocalFederation(tmp_path, plans) as running:
+    # After the kill, the controller waits for its own earlier lease to expire.
+    with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as running:
         running.start_controller(TOP)
         running.wait_for_master(TOP)
         yield running

@@ -73,6 +73,8 @@ def refusal(federation: LocalFederation, *options: str) -> str:
 
 
 def abandon(federation: LocalFederation, log_id: str) -> None:
+    # The role bindings are lost with the log.
+    federation.configure(ROOT, 'access.admins = ["user:operator"]')
     config = str(federation.config_path(ROOT))
     command = [sys.executable, "-m", "controller.main", "run", "--config", config]
     federation.processes[f"{ROOT}/r1"] = forked_programs.start_process(
@@ -94,7 +96,8 @@ def back_up(federation: LocalFederation, file: Path) -> None:
 
 
 def restore(federation: LocalFederation, file: Path) -> None:
-    restored = controller(federation, "restore", str(file))
+    key = federation.directory / "offline/backup-key.txt"
+    restored = controller(federation, "restore", str(file), f"--key-file={key}")
     assert restored.returncode == 0, restored
     start(federation)
     with federation.clients(ROOT) as client:

@@ -133,11 +133,13 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
     assert files["logs/1-program.log"].endswith("the last line\n")
 
     # The errors about wrong settings quote them.
-    for old, new in (
-        ("https://bot", f"{garden.plant()} bot"),
-        ("[telemetry]", f'[telemetry]\ntoken = "{garden.plant()}"'),
-        ("[authority]", f'[authority]\npassphrase_file = "{garden.plant()}"'),
-    ):
+    mistakes = {
+        "https://bot": f"{garden.plant()} bot",
+        "[telemetry]": f'[telemetry]\ntoken = "{garden.plant()}"',
+    }
+    if federation.setup is Setup.OFFLINE_CA:
+        mistakes["[authority]"] = f'[authority]\npassphrase_file = "{garden.plant()}"'
+    for old, new in mistakes.items():
         files = garden.bundle("controller.main", "--config", garden.file(text.replace(old, new)))
         assert "wrong: " in files["doctor.txt"]
 
