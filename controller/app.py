@@ -43,6 +43,7 @@ from controller.features.moves.switch import Moved, complete_switch
 from controller.pki.credentials import load_signer, read_credentials, read_oidc
 from controller.pki.signing import Ed25519Signer
 from controller.replica.configured_log import open_log
+from controller.replica.data_format import check_data_format
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
 from controller.rpc.host import Feature, Host
@@ -151,6 +152,7 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
 
     Raises `ConfigError`, `LogError`, `StoreError`, `OSError`.
     """
+    await asyncio.to_thread(check_data_format, config.controller.data_dir)
     if (links := allow_connections(config.agents.max_links)) < config.agents.max_links:
         _log.warning("limit of open files is too low for max_links", extra={"direct_links": links})
     stop, serving, is_assembling = asyncio.Event(), asyncio.current_task(), False

@@ -151,7 +151,6 @@ nav:
           - how-to/back-up.md
           - how-to/restore.md
           - how-to/upgrade.md
-          - how-to/upgrade-early-builds.md
           - how-to/update-souverix-by-the-fleet.md
           - how-to/troubleshoot.md
           - how-to/make-a-support-bundle.md

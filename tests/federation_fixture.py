@@ -20,7 +20,7 @@ from federation.events.identifiers import Identity, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.root_succession import genesis_message, succeed
 from federation.state.state import Applied, State
-from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend
@@ -141,7 +141,7 @@ class MemoryController:
             self.submit(lambda proposal, commits=commits: reappend(proposal, commits))  # type: ignore[misc]
 
     def set_strategy(self, domain: str, strategy: domain_pb2.ConflictStrategy) -> None:
-        """Writes the conflict strategy of a domain. UNSPECIFIED is what a release without strategies wrote."""
+        """Writes the conflict strategy of a domain."""
         key = Key(domain, f"domains/{domain}", DOMAIN_SPEC)
         spec = key.read(self.state) or domain_pb2.DomainSpec()
         spec.conflict_strategy = strategy
@@ -259,7 +259,7 @@ class MemoryController:
             level=level,
             controller=served_by,
             public_key=controller.signer.public_key if controller is not None else b"",
-            autonomy=autonomy,
+            autonomy=autonomy or full_autonomy(),
         )
 
         def decide(proposal: Proposal) -> None:

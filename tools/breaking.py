@@ -1,8 +1,7 @@
-"""Checks that the protobuf contract can still read and write what the released one does, and that the released one has
-all facts that decide about other events (docs/develop/change-the-contract.md).
+"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all facts that decide
+about other events (docs/develop/change-the-contract.md).
 
-`proto/RELEASED` names the commit of the released contract. Move it at a release only:
-`git rev-parse HEAD > proto/RELEASED`.
+The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from federation.state.state import ACCUMULATING_ASPECTS
 from federation.writes.proposal import CLOSING_ASPECTS
 
 ROOT = Path(__file__).resolve().parent.parent
+BASELINE = "proto/BASELINE"
 
 #: Facts that the core reads, but that make no event invalid (decision 123). A controller that does not know them
 #: merges the same values, and acts on them after its upgrade.
@@ -32,40 +32,32 @@ DECIDING = (
 ONLY_READ: frozenset[str] = frozenset()
 
 
-def is_shallow() -> bool:
-    """Returns whether this clone lacks a part of the history."""
-    done = subprocess.run(
-        ["git", "rev-parse", "--is-shallow-repository"], cwd=ROOT, capture_output=True, check=False
-    )
-    return done.stdout.strip() == b"true"
+def _git(*arguments: str) -> bytes:
+    return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
 
 
 def main() -> int:
-    """Compares the contract with the released one. Returns buf's exit code, or 1 if the released one is missing."""
-    commit = (ROOT / "proto" / "RELEASED").read_text().strip()
-    archive = subprocess.run(
-        ["git", "archive", "--format=tar", commit, "proto", "buf.yaml"],
-        cwd=ROOT,
-        capture_output=True,
-        check=False,
-    )
-    if archive.returncode != 0 and is_shallow():
-        print(f"buf breaking: skipped, this clone is shallow and does not have {commit}")
-        return 0
-    if archive.returncode != 0:
-        print(
-            f"buf breaking: there is no commit {commit}, which proto/RELEASED names; "
-            "write the commit of the last release there"
-        )
+    """Compares the contract with the baseline. Returns 0 if it is compatible. Raises `CalledProcessError`."""
+    if not (ROOT / BASELINE).exists():
+        print(f"buf breaking: {BASELINE} is missing; restore it")
         return 1
-    with tempfile.TemporaryDirectory() as released:
-        subprocess.run(["tar", "-x", "-C", released], input=archive.stdout, check=True)
-        buf = subprocess.run(["buf", "breaking", "--against", released], cwd=ROOT, check=False)
-        known = Path(released, "proto/souverix/internal/v1/event.proto").read_text()
+    if _git("status", "--porcelain", "--", BASELINE):
+        print(f"buf breaking: skipped, the uncommitted change of {BASELINE} moves the baseline")
+        return 0
+    commit, *parents = _git("log", "-1", "--format=%h %p", "--", BASELINE).decode().split()
+    if not parents and _git("rev-parse", "--is-shallow-repository").strip() == b"true":
+        print(
+            "buf breaking: this clone is shallow, so its oldest commit stands in for the baseline"
+        )
+    archive = _git("archive", "--format=tar", commit, "proto", "buf.yaml")
+    with tempfile.TemporaryDirectory() as baseline:
+        subprocess.run(["tar", "-x", "-C", baseline], input=archive, check=True)
+        buf = subprocess.run(["buf", "breaking", "--against", baseline], cwd=ROOT, check=False)
+        known = Path(baseline, "proto/souverix/internal/v1/event.proto").read_text()
     early = sorted(each for each in DECIDING - ONLY_READ if f" {each} = " not in known)
     if early:
         print(
-            f"{', '.join(early)}: the last release does not know these facts, which decide about other events. Read "
+            f"{', '.join(early)}: the baseline does not know these facts, which decide about other events. Read "
             "them in this release, name them in ONLY_READ, and write them in the next one"
         )
         return 1

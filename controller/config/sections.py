@@ -257,9 +257,8 @@ class BackupSection:
     interval_h: Annotated[float, above_zero(24 * 366)] = 24.0
     #: How many backups are kept. Older ones are deleted after a newer one was restored on trial.
     kept: Annotated[int, at_least(1)] = 7
-    #: Public key of age (age1…), as `souverixctl backup new-key` prints it; or the hexadecimal digits that earlier
-    #: releases printed. Backups are encrypted for it, and only then have private keys and passwords. Keep its private
-    #: key on another host. Empty: they are not encrypted.
+    #: Public key of age (age1…), as `souverixctl backup new-key` prints it. Backups are encrypted for it, and only
+    #: then have private keys and passwords. Keep its private key on another host. Empty: they are not encrypted.
     encrypt_to: str = ""
 
 
@@ -369,11 +368,13 @@ class AttentionDomainSection:
 
 
 @dataclass(frozen=True, slots=True)
-class AttentionSection(rules.Limits):
-    """Limits and weights of the attention queue."""
+class AttentionSection:
+    """Grouping and weights of the attention queue."""
 
     #: More items of one kind in one domain are shown as a group, because they probably have a common cause.
     group_above: Annotated[int, at_least(1)] = 20
+    #: How long before its end a waiver is shown, so that somebody can fix the drift or extend the waiver.
+    waiver_notice_s: float = rules.Limits().waiver_notice_s
     #: An item that nobody has handled in this time has twice the weight.
     age_doubles_after_s: Annotated[float, at_least(1)] = rules.AGE_DOUBLES_AFTER_S
     #: Most by which age multiplies the weight of an item.
@@ -382,6 +383,10 @@ class AttentionSection(rules.Limits):
     severities: dict[Annotated[str, one_of(*SEVERITIES)], float] = field(default_factory=dict)
     kinds: tuple[AttentionKindSection, ...] = ()
     domains: tuple[AttentionDomainSection, ...] = ()
+
+    def limits(self) -> rules.Limits:
+        """Returns the thresholds of items."""
+        return rules.Limits(waiver_notice_s=self.waiver_notice_s)
 
     def weights(self) -> rules.Weights:
         """Returns the weights of items."""
@@ -427,8 +432,6 @@ class ControllerConfig:
     webhooks: tuple[WebhookSection, ...] = ()
     #: Without this section, audit entries are not sent.
     audit_receiver: AuditReceiverSection | None = None
-    #: Directory of blobs. The replicas of a controller share it. Empty: a directory in data_dir.
-    values_dir: str = ""
 
     @property
     def archive_directory(self) -> Path:
@@ -439,7 +442,7 @@ class ControllerConfig:
     @property
     def blob_directory(self) -> Path:
         """Returns the directory of blobs."""
-        return Path(self.values_dir) if self.values_dir else self.controller.data_dir / "values"
+        return self.controller.data_dir / "values"
 
     @property
     def access_enforced(self) -> bool:

@@ -25,6 +25,7 @@ from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
 from controller.replica.configured_log import check_log_settings
 from controller.replica.continuity import witness_in
+from controller.replica.data_format import check_data_format
 from controller.replica.replica import Replica
 from controller.replica.tree_position import position_problems
 from controller.sync.strategy import Strategy, strategy_of
@@ -58,6 +59,7 @@ class Loaded:
 
 async def load(config: ControllerConfig) -> Loaded:
     """Raises `ConfigError` and `LogError`, as the start would."""
+    check_data_format(config.controller.data_dir)
     _check_host(config)
     check_log_settings(config)
     for problem in position_problems(config):
@@ -82,7 +84,6 @@ def _check_host(config: ControllerConfig) -> None:
     directories = {
         "controller.data_dir": config.controller.data_dir,
         "log.archive_dir": config.archive_directory,
-        "values_dir": config.blob_directory,
     }
     if config.history.copies and "://" not in config.history.copies:
         directories["history.copies"] = Path(config.history.copies)
@@ -116,7 +117,6 @@ def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
         log=LogSection(kind="sqlite"),
         history=replace(config.history, copies=copies if "://" in copies else ""),
         telemetry=TelemetrySettings(),
-        values_dir="",
     )
 
 

@@ -133,8 +133,6 @@ def _test_own_listener(
 
 
 def _own_role(answer: Answer) -> Finding:
-    if not answer.HasField("clock"):
-        return Finding(Step.ROLE, Outcome.UNTESTED, "an earlier release runs; restart it")
     if not answer.HasField("standby"):
         return Finding(Step.ROLE, Outcome.OK, "it is the master")
     if master := answer.standby.master_address:

@@ -11,11 +11,11 @@ from __future__ import annotations
 import hashlib
 import struct
 
-from controller.eventlog.errors import LogCorrupt
+from controller.eventlog.errors import LogCorrupt, LogRefused
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, CommitAt, Head
 
 _HEAD = struct.Struct(f">BQ{HASH_BYTES}s{NONCE_BYTES}s")
-_HEAD_FORMAT = 1
+_HEAD_FORMAT = 2
 
 
 def encode_head(head: Head) -> bytes:
@@ -24,7 +24,12 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_head(stored: bytes) -> Head:
-    """Return the head from its stored form. Raises LogCorrupt."""
+    """Return the head from its stored form. Raises LogRefused for a log of an older format, and LogCorrupt."""
+    if len(stored) == _HEAD.size and 0 < stored[0] < _HEAD_FORMAT:
+        raise LogRefused(
+            f"the log has format {stored[0]} of a pre-release build, but this build reads format {_HEAD_FORMAT}; it "
+            "was not changed. Run the build that wrote it, or set the controller up again with another log.prefix"
+        )
     if len(stored) != _HEAD.size or stored[0] != _HEAD_FORMAT:
         raise LogCorrupt(
             f"the log's head is unreadable ({len(stored)} bytes, expected {_HEAD.size} of format "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,34 +13,26 @@ from controller.eventlog.port import Space
 
 VACUUM_PAGES = 2_000
 """Free pages returned in one step, some 8 MiB. An append waits for one step at most."""
-MAX_REWRITTEN_BYTES = 384 * 1024 * 1024
-"""Maximum space in use for the one rewrite of an earlier release's file, after which it can shrink in steps. The
-rewrite takes a second or two, and appends wait meanwhile.
-"""
 
-_SCHEMA_VERSION = 2
+_SCHEMA_VERSION = 3
 _SCHEMA = """
 CREATE TABLE log (
     id INTEGER PRIMARY KEY CHECK (id = 1),
     identity TEXT NOT NULL,
     head BLOB NOT NULL,
     token INTEGER NOT NULL,
-    candidate TEXT NOT NULL
+    candidate TEXT NOT NULL,
+    -- Offset and hash at which this file's part of the log begins. NULL: at the first commit.
+    start BLOB
 ) STRICT;
 CREATE TABLE commits (
     log_offset INTEGER PRIMARY KEY,
     stored BLOB NOT NULL
 ) STRICT;
-"""
-# `start` tells where the file's part of the log begins (offset and hash); NULL: at the first commit.
-_TRIMMING = """
-ALTER TABLE log ADD COLUMN start BLOB;
+CREATE TABLE records (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
 CREATE TABLE archived (replica TEXT PRIMARY KEY, log_offset INTEGER NOT NULL) STRICT;
 """
-# Not part of the format's version: earlier releases ignore this table, so they can still open the file.
-_RECORDS = "CREATE TABLE IF NOT EXISTS records (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT"
-_UPDATES = {0: _SCHEMA + _TRIMMING, 1: _TRIMMING, _SCHEMA_VERSION: ""}
-# SQLite's number for this auto_vacuum mode. It takes effect in a new file, or when the file is rewritten.
+# SQLite's number for this auto_vacuum mode. It takes effect in a new file.
 _INCREMENTAL = 2
 # With these errors, SQLite has written nothing, whatever the statement was. A disk that is full or refuses a write
 # interrupts the transaction before its last frame is complete. Without that frame, the transaction does not count.
@@ -88,26 +79,24 @@ def create_or_check(
     fresh_head: bytes,
     fresh_start: bytes | None,
 ) -> str:
-    """Create the tables, or upgrade those of an earlier release. Return the file's identity.
+    """Create the tables of a new file. Return the file's identity.
 
-    Raises LogRefused for a file of a later release, and sqlite3.Error.
+    Raises LogRefused for a file of another format, and sqlite3.Error.
     """
     with transaction(connection):
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version not in _UPDATES:
+        if version not in (0, _SCHEMA_VERSION):
             raise LogRefused(
                 f"{path} has format {version}, this release writes {_SCHEMA_VERSION}; "
                 "use the release that wrote it"
             )
-        for statement in _UPDATES[version].split(";"):
-            connection.execute(statement)
-        connection.execute(_RECORDS)
         if version == 0:
+            for statement in _SCHEMA.split(";"):
+                connection.execute(statement)
             connection.execute(
                 "INSERT INTO log VALUES (1, ?, ?, 0, '', ?)",
                 (fresh_identity, fresh_head, fresh_start),
             )
-        if version != _SCHEMA_VERSION:
             connection.execute(f"PRAGMA user_version = {_SCHEMA_VERSION}")
         identity: str = connection.execute("SELECT identity FROM log").fetchone()[0]
         return identity
@@ -120,18 +109,6 @@ def space(connection: sqlite3.Connection) -> Space:
         for pragma in ("page_size", "page_count", "freelist_count")
     )
     return Space(page_bytes * pages, page_bytes * free)
-
-
-def make_shrinkable(connection: sqlite3.Connection) -> float:
-    """Rewrite an earlier release's file so that it can shrink, unless it is too large. Return the duration in s."""
-    (mode,) = connection.execute("PRAGMA auto_vacuum").fetchone()
-    usage = space(connection)
-    if mode == _INCREMENTAL or usage.file_bytes - usage.free_bytes > MAX_REWRITTEN_BYTES:
-        return 0.0
-    began_s = time.monotonic()
-    connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
-    connection.execute("VACUUM")
-    return time.monotonic() - began_s
 
 
 def vacuum_step(connection: sqlite3.Connection) -> bool:

@@ -186,12 +186,11 @@ class SqliteLog:
     async def reclaim(self) -> Reclaimed:
         """Implements StoredLog.reclaim. Works in small steps, so that appends can run in between."""
         before = await self.space()
-        stalled_s = await self._run(lambda: sqlite_file.make_shrinkable(self._connection))
         while await self._run(lambda: sqlite_file.vacuum_step(self._connection)):
             pass
         await self._run(lambda: sqlite_file.truncate_wal(self._connection))
         after = await self.space()
-        return Reclaimed(max(0, before.file_bytes - after.file_bytes), stalled_s)
+        return Reclaimed(max(0, before.file_bytes - after.file_bytes), stalled_s=0.0)
 
     async def space(self) -> Space:
         """Implements StoredLog.space."""

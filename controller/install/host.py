@@ -29,6 +29,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
+from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_of
 from souverix.diagnosis.service import Service
@@ -179,6 +180,7 @@ class Installation:
         if not self.settings_file.exists():
             return None
         config = load_config(self.settings_file)
+        check_data_format(config.controller.data_dir)
         if not Path(config.controller.data_dir).exists():
             raise click.ClickException(
                 f"{self.settings_file} is left from a controller whose data is gone: {config.controller.data_dir} "

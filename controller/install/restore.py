@@ -41,6 +41,7 @@ from controller.install.host import (
     make_public_directory,
     write_beside_settings,
 )
+from controller.replica.data_format import check_data_format
 from souverix.diagnosis.service import Service, why_unwritable
 from souverix.formats.backup.layout import FILES
 from souverix.formats.backup.reader import BackupReader
@@ -78,6 +79,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
         if not path.exists():
             _write_settings(path, configuration)
         config, service = load_config(path), service_of(path)
+        check_data_format(config.controller.data_dir)
         _prepare_directories(config, service)
         is_root = service.is_other_user
         with service.as_user(), progress_of("restoring", file) as progress:

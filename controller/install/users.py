@@ -13,6 +13,7 @@ from controller.install.host import reported
 from controller.pki.credentials import read_credentials
 from controller.pki.issuing import configured_authority
 from controller.pki.key_store import KeyStore
+from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from souverix.settings.options import option
 from souverix.trust.files import IDENTITY_FILE, write_identity, write_roots
@@ -39,6 +40,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
     """
     with reported():
         settings, now, key = load_config(config), utc_now(), new_tls_key()
+        check_data_format(settings.controller.data_dir)
         credentials = read_credentials(settings)
         authority = KeyStore(settings.controller.data_dir).authority(now)
         if (

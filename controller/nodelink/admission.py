@@ -36,7 +36,7 @@ STEPS_PER_TURN = 4
 MAX_WAITING = 20_000
 
 #: The handshake timeout of agents that name none.
-DEFAULT_HANDSHAKE_TIMEOUT_S = 5.0
+DEFAULT_HANDSHAKE_TIMEOUT_S = 120.0
 
 #: A hello waits for at most this share of its agent's timeout, less `HANDSHAKE_RESERVE_S`, and at most `MAX_WAIT_S`.
 #: The rest is for the handshake itself.
@@ -56,8 +56,6 @@ class Stage(enum.IntEnum):
 
     REPLAY = enum.auto()
     PROOF = enum.auto()
-    #: The hello of an agent that gives up after seconds.
-    URGENT_HELLO = enum.auto()
     HELLO = enum.auto()
 
 
@@ -151,7 +149,7 @@ class Admission:
         earlier = self._waiting.pop(key, None)
         if earlier is not None and not earlier.expired():
             earlier.reschedule(asyncio.get_running_loop().time())
-        wait_s, is_patient = self._wait_s(hello), hello.HasField("handshake_timeout")
+        wait_s = self._wait_s(hello)
         if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
             raise self._busy(hello.node, rate)
         timeout = self._waiting[key] = asyncio.timeout(wait_s)
@@ -159,7 +157,7 @@ class Admission:
             async with timeout:
                 if rate is not None:
                     await rate.wait()
-                async with self.places.take(Stage.HELLO if is_patient else Stage.URGENT_HELLO):
+                async with self.places.take(Stage.HELLO):
                     return
         except TimeoutError:
             raise self._busy(hello.node, rate) from None
@@ -174,9 +172,7 @@ class Admission:
         the agent's clock is used, unless it is clearly wrong. A small error delays the node only until the storm is
         over.
         """
-        timeout_s = DEFAULT_HANDSHAKE_TIMEOUT_S
-        if hello.HasField("handshake_timeout"):
-            timeout_s = hello.handshake_timeout.seconds
+        timeout_s = hello.handshake_timeout.seconds or DEFAULT_HANDSHAKE_TIMEOUT_S
         wait_s = min(max(WAIT_SHARE * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
         age_s = time.time() - hello.clock.seconds - hello.clock.nanos / 1e9
         is_storm = not self._calm.take(time.monotonic())

@@ -45,8 +45,7 @@ from controller.fleet.command.messages import (
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
-from controller.fleet.supply.admitted_content import names_updater, parts_of
-from controller.fleet.supply.config_files import add_labels, needs_templates
+from controller.fleet.supply.config_files import add_labels
 from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
@@ -80,14 +79,6 @@ MAX_INBOX = 50_000
 
 #: Facts read between pauses when the dispatcher starts again from the facts.
 FACTS_PER_SLICE = 500
-
-#: What an agent that takes no releases answers to the empty command that it gets instead of a release, and what that
-#: means. The agent is asked, because only it knows whether it has run the command before.
-_EMPTY_COMMAND_ERROR = "apply_config needs a document; an empty one is {}"
-_HELD_BACK = (
-    "the version is held back: its release cannot be given to this node, or is an image in layers, for which the agent "
-    "must be updated first"
-)
 
 
 class Dispatcher:
@@ -128,10 +119,6 @@ class Dispatcher:
         """Takes a node's answer to a command."""
         answer = answer_from_result(result)
         if answer is not None:
-            if answer.error_message == _EMPTY_COMMAND_ERROR and not link.takes_releases:
-                answer = replace(answer, error_message=_HELD_BACK)
-            elif answer.error_message == _EMPTY_COMMAND_ERROR and not link.takes_applications:
-                answer = replace(answer, error_message="the agent is too old for this: update it")
             target = Target(link.domain, result.command_id, link.node)
             self._traces.answered(target, result)
             self._put(Answered(target, answer, None))
@@ -363,23 +350,7 @@ class Dispatcher:
         action = desired.action_for(target.domain, target.node, command.action)
         if action is command.action:
             return effect
-        link = self._link_for(effect)
-        if link is not None and not link.takes_applications and names_updater(action.apply_config):
-            action = command_pb2.Action(apply_config={})
-        elif link is not None and not link.takes_releases:
-            plain = desired.for_earlier_agent(target.domain, target.node, action.apply_config)
-            # A command must not succeed without its version. The agent rejects an empty one.
-            is_whole = _versions_in(plain) == _versions_in(action.apply_config)
-            action = command_pb2.Action(apply_config=plain if is_whole else {})
         return replace(effect, command=replace(command, action=action))
-
-    def _prepare_templates(self, apply: command_pb2.ApplyConfig, link: Link) -> None:
-        """Adds the node's labels. An earlier agent would succeed without the files, but rejects an empty change."""
-        node = self._replica.state, link.domain, f"nodes/{link.node}"
-        if link.takes_applications:
-            add_labels(*node, apply)
-        elif needs_templates(*node, apply):
-            apply.Clear()
 
     def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link for an effect, or None if it has ended since the effect was decided."""
@@ -397,8 +368,9 @@ class Dispatcher:
         match effect:
             case SendCommand():
                 _fill(frame.command, effect, self._clock.now_ms())
-                self._prepare_templates(frame.command.action.apply_config, link)
-                self._secrets.add_to(frame.command.action.apply_config, link)
+                apply = frame.command.action.apply_config
+                add_labels(self._replica.state, link.domain, f"nodes/{link.node}", apply)
+                self._secrets.add_to(apply, link)
                 frame.command.traceparent = self._traces.sent(
                     effect.target, effect.command.traceparent, effect.attempt
                 )
@@ -412,7 +384,7 @@ class Dispatcher:
 def _opened(link: Link) -> LinkOpened:
     """Returns the input for a link. It names the held commands only once: their answers may be dropped later."""
     held, link.held_commands = link.held_commands, frozenset()
-    return LinkOpened(link.node, link.domain, link.session.token, link.keeps_commands, held)
+    return LinkOpened(link.node, link.domain, link.session.token, held)
 
 
 def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
@@ -452,7 +424,3 @@ def _rewound_ms(journal: Journal, state: State) -> int | None:
         and (began_ms := record.index.time_ms_of(1)) is not None
     ]
     return min(began, default=wall_clock_ms()) + MAX_AHEAD_MS
-
-
-def _versions_in(apply: command_pb2.ApplyConfig) -> list[str]:
-    return [part.target_version for _, part in parts_of(apply, "")]

@@ -109,13 +109,8 @@ class DriftCorrector:
                             now_ms = self._replica.steady_clock.now_ms()
                             target = self._desired.maintained_state(node_link.domain, node, now_ms)
                             apply = target.apply
-                            if not node_link.takes_releases:
-                                apply = self._desired.for_earlier_agent(
-                                    node_link.domain, node, apply
-                                )
-                            if node_link.takes_applications:
-                                state = self._replica.state
-                                add_labels(state, node_link.domain, f"nodes/{node}", apply)
+                            state = self._replica.state
+                            add_labels(state, node_link.domain, f"nodes/{node}", apply)
                             self._secrets.add_to(apply, node_link)
                             to_send.append((node_link, apply))
                             node_link.awaits_report = target.awaits_report

@@ -106,15 +106,12 @@ class Link:
         #: The same, but only if the stream was opened with another certificate, as a relay does. Then the end of this
         #: certificate must be checked separately.
         self.relayed_certificate: ClientIdentity | None = None
-        #: The heartbeat interval that the agent was told last, and whether it can be told another.
+        #: The heartbeat interval that the agent was told last.
         self.interval_s = timing.interval_s
-        self.takes_timing = False
         #: Whether the agent can be told the addresses of the replicas.
         self.takes_replicas = False
         #: Whether the agent can be asked for tunnels.
         self.takes_tunnels = False
-        #: Whether the agent can be sent releases, and can add and remove components.
-        self.takes_releases = self.takes_applications = False
         #: The node's public key for secrets, as the agent has proved it; b"" for none.
         self.encryption_key = b""
         #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
@@ -145,8 +142,6 @@ class Link:
         self.upcoming: bytes | None = None
         #: The content of the desired version depends on the component or the platform in the node's next report.
         self.awaits_report = False
-        #: As in the agent's hello: a command need not be repeated over this link.
-        self.keeps_commands = False
         #: The commands that the agent had when it connected, until the dispatcher knows of them.
         self.held_commands: frozenset[str] = frozenset()
         #: The longest time between two visits of the agent; 0 if it stays connected.
@@ -216,7 +211,6 @@ class Link:
 
     def note_held(self, hello: nodelink_pb2.AgentHello) -> None:
         """Notes what the agent holds already, so that it is not sent again."""
-        self.keeps_commands = hello.keeps_commands
         held = hello.held_commands[:MAX_HELD_COMMANDS]
         self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
@@ -240,9 +234,7 @@ class Link:
         return True
 
     def retime(self, timing: Timing, now_s: float) -> None:
-        """Tells the agent a timing, if it takes one. It answers with a heartbeat."""
-        if not self.takes_timing:
-            return
+        """Tells the agent a timing. It answers with a heartbeat."""
         if timing.node_silence_s < self.silence_limit_s:
             self.excused_until_s = max(self.excused_until_s, now_s + self.silence_limit_s)
         self.interval_s, self.silence_limit_s = timing.interval_s, timing.node_silence_s

@@ -92,9 +92,7 @@ class Links:
         low_s, high_s = timing.interval_s / RETIME_FACTOR, timing.interval_s * RETIME_FACTOR
         if timing.interval_s == timing.min_interval_s:
             high_s = timing.interval_s
-        outdated = (
-            link for link in self if link.takes_timing and not low_s <= link.interval_s <= high_s
-        )
+        outdated = (link for link in self if not low_s <= link.interval_s <= high_s)
         for link in islice(
             outdated, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
         ):

@@ -263,7 +263,7 @@ class ReportIntake:
         self._request(list(refused))
 
     def _request(self, digests: list[str]) -> None:
-        want = nodelink_pb2.WantValues(digests=digests, takes_zlib=True)
+        want = nodelink_pb2.WantValues(digests=digests)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
     def _ready(self) -> list[CheckedReport]:

@@ -45,7 +45,6 @@ from federation.events.aspects import (
     EXISTENCE,
     LINK_STATE,
     RETIREMENT,
-    ROLLOUT_ATTEMPT,
     SUPPLY_POLICY,
 )
 from federation.events.codec import aspect_named
@@ -471,8 +470,6 @@ class LiveColumns:
             elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains[key.domain] = READ
-            elif key.aspect == ROLLOUT_ATTEMPT:
-                dirty[f"nodes/{subject.partition('/')[2]}"] = None
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
             elif subject.startswith(("artifacts/", "releases/")):

@@ -33,9 +33,9 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
-from controller.fleet.layers.attempts import layers_of
+from controller.fleet.layers.attempts import attempts_in, layers_of
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, shown_lifecycle
-from controller.fleet.rollout.history import attempts_of, outline_of
+from controller.fleet.rollout.history import outline_of
 from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
@@ -137,10 +137,9 @@ class NodeSummary(NamedTuple):
         Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
     ] = NO_RELEASE
     #: Declared for this node itself, not by a policy.
-    #: Stored rollouts may select by `desired_policy`, the former name.
     declared: Annotated[
         tuple[str, str],
-        Field("desired_state.policy", "declared_policy desired_policy", part=0),
+        Field("desired_state.policy", "declared_policy", part=0),
         Field("desired_state.target_version", "declared_version", compared_as=_VERSION, part=1),
     ] = ("", "")
     #: From here to `policy_updates`: the fields of `Comparison`.
@@ -286,7 +285,7 @@ def summarise(
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
-    record = attempts_of(facts, domain, subject)
+    record = attempts_in(facts, domain, subject)
     if record.count:
         if any(each.layer.state.policy or each.layer.clears_policy for each in record.attempts):
             fields["named_policy"] = named_policy(facts, domain, subject)

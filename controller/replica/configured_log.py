@@ -22,6 +22,7 @@ from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import Connections
+from controller.replica.data_format import DATA_FORMAT, check_data_format
 from souverix.trust.durable_files import make_private_directory
 
 _log = logging.getLogger(__name__)
@@ -43,8 +44,10 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
     Raises `ConfigError`, also if the log has moved away from that store, and `LogError`.
     """
     directory = config.controller.data_dir
+    check_data_format(directory)
     try:
         _make_private(directory)
+        DATA_FORMAT.mark(directory)
     except OSError as error:
         raise ConfigError(
             f"controller.data_dir {directory} cannot be made: {error.strerror}"
@@ -68,8 +71,13 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
 
 @contextlib.contextmanager
 def locked(data_dir: Path) -> Iterator[None]:
-    """Excludes a running controller, and other commands that change its data. Raises `StoreInUse`, `OSError`."""
+    """Excludes a running controller, and other commands that change its data.
+
+    Raises `StoreInUse`, `OSError`, and `ConfigError` for a directory of another format.
+    """
+    check_data_format(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    DATA_FORMAT.mark(data_dir)
     lock = Connections(data_dir / "store.sqlite")
     lock.lock()
     try:

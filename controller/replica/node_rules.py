@@ -143,13 +143,6 @@ def permissions_to_declare(desired: node_pb2.DesiredState) -> Permissions:
     return VERSIONS if len(desired.ListFields()) == 1 else POLICIES_AND_VERSIONS
 
 
-def permissions_to_change(change: node_pb2.DesiredState, mask: FieldMask) -> Permissions:
-    """Like `permissions_to_declare`, for an update. The rule of the fact checks whether the version changes."""
-    if not mask.paths:
-        return permissions_to_declare(change)
-    return VERSIONS if list(mask.paths) == ["target_version"] else POLICIES
-
-
 def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
     """Returns the autonomy of the controller that drafts a proposal; no flags while its record is not known."""
     record = proposal.state.authority.records.get(proposal.identity.domain)

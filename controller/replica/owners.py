@@ -16,14 +16,12 @@ from controller.replica.additions import Additions, Item
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import is_digest
-from souverix.trust.durable_files import sync_directory, write_durably
+from souverix.trust.durable_files import sync_directory
 
 T = TypeVar("T")
 
 #: A single thread, so that a query sees every record whose write was started before it.
 _THREAD = ThreadPoolExecutor(1, "owners")
-
-_ADOPTED = "adopted"
 
 
 class Owned(NamedTuple):
@@ -39,19 +37,14 @@ class Owned(NamedTuple):
 
 
 class Owners:
-    """The records of one kind of content. Queries wait for `complete`. All methods raise `OSError`."""
+    """The records of one kind of content. All methods raise `OSError`."""
 
     def __init__(
-        self,
-        directory: Path,
-        complete: asyncio.Event,
-        kind: content_pb2.ContentKind,
-        additions: Additions,
+        self, directory: Path, kind: content_pb2.ContentKind, additions: Additions
     ) -> None:
         self.kind = kind
         self._additions = additions
         self._directory = directory
-        self._complete = complete
 
     async def add(self, owned: Iterable[Owned]) -> None:
         """Records owners durably."""
@@ -89,7 +82,6 @@ class Owners:
         return [Owned(domain, f"sha256:{digits}") for digits, _, domain in parts]
 
     async def _query(self, query: Callable[[], T]) -> T:
-        await self._complete.wait()
         return await asyncio.get_running_loop().run_in_executor(_THREAD, query)
 
     def _has(self, owned: Owned) -> bool:
@@ -116,17 +108,10 @@ class Ownership:
     """The owners of all content of one replica. All methods raise `OSError`."""
 
     def __init__(self, directory: Path, additions: Additions) -> None:
-        #: Cleared while content from a release that recorded no owners is being adopted.
-        self.complete = asyncio.Event()
-        self.complete.set()
         #: Blobs and their chunks, by the domains whose nodes have sent them.
-        self.reported = Owners(
-            directory / "reported", self.complete, content_pb2.CONTENT_KIND_REPORTED, additions
-        )
+        self.reported = Owners(directory / "reported", content_pb2.CONTENT_KIND_REPORTED, additions)
         #: Payloads and SBOMs of artifacts, by the domains for which they were uploaded or declared.
-        self.uploaded = Owners(
-            directory / "uploaded", self.complete, content_pb2.CONTENT_KIND_UPLOADED, additions
-        )
+        self.uploaded = Owners(directory / "uploaded", content_pb2.CONTENT_KIND_UPLOADED, additions)
         self._kinds = {"reported": self.reported, "uploaded": self.uploaded}
 
     async def index(self, prefix: str) -> list[Item]:
@@ -158,20 +143,3 @@ class Ownership:
         rows = [line.split() for line in dumped.decode(errors="replace").splitlines()]
         for kind, owners in self._kinds.items():
             await owners.add(Owned(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind)
-
-
-def is_adopted(directory: Path) -> bool:
-    """Returns whether the content in a directory that predates ownership records has been assigned owners.
-
-    Each directory has its own marker: replicas may share their blobs, but not their payloads. Blocks. Raises `OSError`.
-    """
-    return (directory / _ADOPTED).exists()
-
-
-def set_adopted(directory: Path, adopted: bool) -> None:
-    """Sets or clears the marker that `is_adopted` reads. Blocks. Raises `OSError`."""
-    if adopted:
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_durably(directory / _ADOPTED, b"", private=True)
-    else:
-        (directory / _ADOPTED).unlink(missing_ok=True)

@@ -30,7 +30,7 @@ from federation.errors import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B
-from federation.rules.authority import Permission, Placement, WriteDecision
+from federation.rules.authority import Placement, WriteDecision
 from federation.state.requests import request_digest
 from federation.state.state import State
 from federation.writes.forwarded_requests import ForwardedRequests
@@ -107,8 +107,8 @@ class WriteCall(NamedTuple):
     domain: str
     #: The written resource, for audit, such as "domains/edge-zone-a1/policies/p1".
     resource: str
-    #: The autonomy that this write needs where this controller is not master-of-record; None: authority is not checked.
-    permission: Permission | None
+    #: False: the write is made here, whoever is the master-of-record.
+    needs_authority: bool
     #: Drafts the events. Raises a core error to refuse the write.
     decide: Callable[[WriteContext], None]
     request_id: str = ""
@@ -268,8 +268,8 @@ class Writer:
             check_repeat(earlier, call.request_id, digest)
             return _Decision(repeated=True)
         unconfirmed = False
-        if call.permission is not None:
-            decision = self._route(call, call.permission, journal)
+        if call.needs_authority:
+            decision = self._route(call, journal)
             if decision.place is Placement.FORWARD:
                 return _Decision(forward_to=decision.master)
             unconfirmed = decision.place is Placement.LOCAL_UNCONFIRMED
@@ -293,7 +293,7 @@ class Writer:
             audit_drafts(proposal, mark, record, call.domain)
         return _Decision(unconfirmed=unconfirmed, positions=positions)
 
-    def _route(self, call: WriteCall, permission: Permission, journal: Journal) -> WriteDecision:
+    def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
         table = self._state.authority
         record = table.records.get(call.domain)
         controller = journal.identity.controller
@@ -303,9 +303,7 @@ class Writer:
             controller,
             *call.unreachable_masters,
         ) and self._forwarder.link_up(master)
-        return table.decide_write(
-            controller, self._own_domain, call.domain, permission, link_up=link_up
-        )
+        return table.decide_write(controller, self._own_domain, call.domain, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `AuthorityError` if the write was forwarded and its outcome is unknown: it could be executed twice."""

@@ -22,7 +22,7 @@ from controller.fleet.twin.field_masks import (
     masks_below,
 )
 from controller.fleet.twin.fields import check_id, check_labels, check_text
-from controller.replica.node_rules import POLICIES, Permissions, check_etag
+from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.facts.rules import RULES
@@ -46,10 +46,10 @@ class ResourceMethods(Part, Generic[M]):
     kind: ClassVar[ResourceKind[Any]]
 
     @property
-    def permissions(self) -> Permissions:
-        """What an autonomous controller needs to write in place of the master-of-record."""
+    def needs_authority(self) -> bool:
+        """Whether writes go to the master-of-record. Any controller may make those that need no autonomy flag."""
         rule = RULES.get(self.kind.aspect)
-        return rule.permissions if rule is not None else POLICIES
+        return rule is None or bool(rule.permissions)
 
     def handler(self, method: str) -> Handler | None:
         """Returns the handler of a standard method, such as "CreatePolicy", or of one that the subclass adds."""
@@ -198,9 +198,10 @@ class ResourceMethods(Part, Generic[M]):
         domain: str,
         subject: str,
         decide: Callable[[WriteContext], None],
-        permissions: Permissions | None = None,
+        *,
+        needs_authority: bool = True,
     ) -> Any:
-        """Makes a write, and returns its response with the resource. `permissions` replaces those of the class."""
+        """Makes a write, and returns its response with the resource. `needs_authority=False` makes it here."""
 
         def show(facts: Facts, reply: Any) -> None:
             field = self._field_of(reply)
@@ -209,11 +210,17 @@ class ResourceMethods(Part, Generic[M]):
             if resource is not None:
                 getattr(reply, field).CopyFrom(resource)
 
-        if permissions is None:
-            permissions = self.permissions
+        needs_authority = needs_authority and self.needs_authority
         name = self.kind.name(domain, subject)
         return await write(
-            self._replica, request, caller, domain, name, decide, show, permissions=permissions
+            self._replica,
+            request,
+            caller,
+            domain,
+            name,
+            decide,
+            show,
+            needs_authority=needs_authority,
         )
 
     def _validate(self, spec: Any) -> None:

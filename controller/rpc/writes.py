@@ -11,7 +11,6 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.release_review import ReviewedRelease
-from controller.replica.node_rules import OPERATE, Permissions, autonomy_of, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck
@@ -32,7 +31,7 @@ async def write(
     decide: Callable[[WriteContext], None],
     show: Callable[[Facts, Any], None] = lambda facts, reply: None,
     *,
-    permissions: Permissions = OPERATE,
+    needs_authority: bool = True,
 ) -> Any:
     """Makes a write, here or at the master-of-record of `domain`, and returns the response to the request.
 
@@ -41,9 +40,8 @@ async def write(
 
     `show` fills the response from the facts
     after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
-    has no receipt. `permissions` are what an autonomous controller needs to write in place of the master-of-record;
-    without permissions, no authority is needed. Flags that bind are checked by the rules alone. `resource` is named in
-    the audit log.
+    has no receipt. Without `needs_authority`, the write is made here, whoever is the master-of-record. `resource` is
+    named in the audit log.
 
     Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
     """
@@ -54,10 +52,7 @@ async def write(
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        if autonomy_of(context.proposal).binds:
-            context = context._replace(is_bound=is_bound(replica))
-        else:
-            check_autonomy(context, permissions, domain)
+        context = context._replace(is_bound=is_bound(replica))
         check_rules = RuleCheck(replica, caller, request, context.proposal, reviews)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)
@@ -75,7 +70,7 @@ async def write(
             request=request,
             domain=domain,
             resource=resource,
-            permission=permissions[0] if permissions else None,
+            needs_authority=needs_authority,
             decide=decide_and_preview,
             request_id=request.request_id,
             validate_only=request.validate_only,

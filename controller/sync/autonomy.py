@@ -14,10 +14,10 @@ from federation.rules.authority import Permission
 
 
 def is_bound(replica: Replica, permissions: Iterable[Permission] = Permission) -> bool:
-    """Tells whether this controller lacks one of some flags that bind, cannot reach its parent, and is not on time."""
+    """Tells whether this controller lacks one of some flags, cannot reach its parent, and is not on time."""
     config, table = replica.config, replica.state.authority
     record = table.records.get(config.controller.domain)
-    if record is None or not (record.parent and record.autonomy.binds):
+    if record is None or not record.parent:
         return False
     if all(getattr(record.autonomy, each.value) for each in permissions):
         return False

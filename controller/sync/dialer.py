@@ -71,8 +71,7 @@ class Dialer:
         self._addresses = links.parent_addresses
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
-        # Earlier releases took the proxy of the environment for this link, and only for this one.
-        self._dialer = dial.Dialer(CHANNEL_OPTIONS, proxy_first=True)
+        self._dialer = dial.Dialer(CHANNEL_OPTIONS)
         self._master_since_s = 0.0
         self._strategy = strategy_of(replica)
         self._notice: RetirementNotice | None = None

@@ -18,7 +18,7 @@ from federation.sync.session import Session
 _BATCHED: Final = frozenset(
     {
         aspects.POLICY, aspects.DOMAIN_SPEC, aspects.EXISTENCE, aspects.DELIVERY,
-        aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.ROLLOUT_ATTEMPT, aspects.POLICY_RANKS,
+        aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.POLICY_RANKS,
     }
 )  # fmt: skip
 

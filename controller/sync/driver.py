@@ -202,8 +202,8 @@ class SessionDriver:
         self._put(frame)
 
     def advertise(self, addresses: ReplicaAddresses | None) -> None:
-        """Tells a child where the replicas are reached, if that is known and the child takes it."""
-        if addresses is not None and self.session.peer_hello.takes_replicas:
+        """Tells a child where the replicas are reached, if that is known."""
+        if addresses is not None:
             self._put(sync_pb2.Frame(replicas=addresses))
 
     def flush(self, lasting_s: float = 0.0) -> None:

@@ -67,8 +67,8 @@ class FeedExchange:
                 self.live(child)
 
     def live(self, child: SessionDriver) -> None:
-        """Tells a child the stamp, if there is one and the child takes it."""
-        if self._announced and child.session.peer_hello.takes_feeds:
+        """Tells a child the stamp, if there is one."""
+        if self._announced:
             child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced)))
 
     def on_notice(self, driver: SessionDriver, notice: feeds_pb2.FeedNotice) -> None:

@@ -136,10 +136,9 @@ class SbomExchange:
         return [sbom for sbom in asked if await self._lacking(sbom)]
 
     def live(self, driver: SessionDriver) -> None:
-        """Starts the exchange on a session, if the peer takes part in it."""
-        if driver.session.peer_hello.serves_sboms:
-            self._peers[driver] = _Peer()
-            self._fetch_if_due(driver, self._wanted)
+        """Starts the exchange on a session."""
+        self._peers[driver] = _Peer()
+        self._fetch_if_due(driver, self._wanted)
 
     def ended(self, driver: SessionDriver) -> None:
         """Ends the exchange on a session. Chunks that have been stored are not requested again."""

@@ -54,5 +54,5 @@ class Schedules:
 
 def _interval_s(replica: Replica, driver: SessionDriver) -> float:
     if driver.is_child:
-        return interval_of_child_s(replica, driver.session.peer_hello)
+        return interval_of_child_s(driver.session.peer_hello)
     return strategy_of(replica).interval_s

@@ -71,11 +71,9 @@ def strategy_of(replica: Replica) -> Strategy:
     return Strategy(_MODES[section.mode], section.frequency_s, section.batch_size)
 
 
-def interval_of_child_s(replica: Replica, hello: sync_pb2.Hello) -> float:
+def interval_of_child_s(hello: sync_pb2.Hello) -> float:
     """Returns the seconds between two sessions of the child that sent a hello; 0 if it has no schedule."""
-    if hello.HasField("sync_interval_ms"):
-        return min(hello.sync_interval_ms / 1000, MAX_INTERVAL_S)
-    return _declared(replica, hello.domain).interval_s
+    return min(hello.sync_interval_ms / 1000, MAX_INTERVAL_S)
 
 
 def _declared(replica: Replica, domain: str) -> Strategy:

@@ -5,7 +5,7 @@ set -eu
 umask 077
 cd /config
 
-# The console gets its own key, and only what is public of the region. Earlier versions kept it all in one volume.
+# The console gets its own key, and only what is public of the region.
 separate_console() {
     mkdir -p console/operator
     cp region-a/operator/roots.pem console/operator
@@ -76,7 +76,6 @@ EOF
 
 for replica in 1 2; do
     cat > region-a/region-a-$replica.toml <<EOF
-values_dir = "/var/lib/souverix/values"
 [controller]
 id = "region-a-control"
 domain = "region-a"

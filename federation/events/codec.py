@@ -327,7 +327,6 @@ def encode_event(
         head.last_write_wins = True
         head.beside_master = unconfirmed or not is_master
     if deletes is not None:
-        head.deletes_cover_all = True
         head.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:
         head.report_source, head.report_sequence, head.report_paid_until_ms = report

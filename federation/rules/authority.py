@@ -235,13 +235,7 @@ class AuthorityTable:
         )
 
     def decide_write(
-        self,
-        controller: str,
-        own_domain: str,
-        domain: str,
-        permission: Permission,
-        *,
-        link_up: bool,
+        self, controller: str, own_domain: str, domain: str, *, link_up: bool
     ) -> WriteDecision:
         """Decides where a write of desired state is executed.
 
@@ -278,16 +272,14 @@ class AuthorityTable:
                 domain=domain,
                 master=master,
             )
-        own = self.records.get(own_domain)
-        # Flags that bind are checked against what the write changes.
-        if own is not None and (own.autonomy.binds or getattr(own.autonomy, permission.value)):
+        # The caller checks the autonomy flags against what the write changes.
+        if own_domain in self.records:
             return WriteDecision(Placement.LOCAL_UNCONFIRMED, master)
         raise AuthorityError(
             f"{master} is master-of-record of domain {domain} and cannot be reached; {controller} has no autonomy "
-            f"({permission.value}) to write in its place",
+            "to write in its place",
             domain=domain,
             master=master,
-            permission=permission.value,
         )
 
 

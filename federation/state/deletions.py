@@ -29,10 +29,6 @@ VALUES = tuple(
     )
 )
 
-#: The values that every deletion covers, also one without `Event.deletes_cover_all`. This set never changes.
-_ALWAYS_COVERED = frozenset(
-    aspect for aspect in DECLARED if aspect.options.deletion == aspect_pb2.DELETION_ALWAYS_CONFLICTS
-)
 
 #: Values that controllers also write by themselves, from a node's reports. Such a write is nobody's change, and must
 #: not bring a deleted node back.
@@ -54,13 +50,10 @@ def lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
     deletions = aspects.get(EXISTENCE, ())
     if not deletions or any(write.body_as(EXISTENCE).exists for write in deletions):
         return []
-    events = [write.event() for write in deletions]
-    seen = [_deleted_by(event) for event in events]
-    cover_all = all(event.deletes_cover_all for event in events)
+    seen = [_deleted_by(write.event()) for write in deletions]
     return [
         write
         for aspect in VALUES
-        if cover_all or aspect in _ALWAYS_COVERED
         for write in aspects.get(aspect, ())
         if not (_is_automatic(write) or any(covers(context, write.dot) for context in seen))
     ]

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from federation.errors import PeerError
-from federation.events.codec import stream_from_message
+from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import State
 from federation.sync.comparison import POSITIONS_PER_FRAME
-from federation.sync.inbox import Inbox
 from federation.sync.lag import RateMeter, SyncDebt, debt_of
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
@@ -30,7 +28,6 @@ class Acknowledgements:
         domain: str,
         scope: LinkScope,
         outbox: Outbox,
-        inbox: Inbox,
         *,
         keeps_values: bool,
     ) -> None:
@@ -44,7 +41,6 @@ class Acknowledgements:
         self._domain = domain
         self._scope = scope
         self._outbox = outbox
-        self._inbox = inbox
 
     # What the peer holds.
 
@@ -60,10 +56,10 @@ class Acknowledgements:
         self._advance(stream, sequence)
 
     def take(self, ack: sync_pb2.Ack, peer_domain: str, now_ms: int) -> dict[StreamId, int]:
-        """Returns the positions in an acknowledgement, none beyond what is held here. Raises `PeerError`."""
+        """Returns the positions in an acknowledgement, none beyond what is held here. Raises `InvalidWrite`."""
         positions: dict[StreamId, int] = {}
         for entry in ack.streams:
-            stream = self._stream_of(entry)
+            stream = stream_from_message(entry.stream)
             sequence = min(entry.sequence, self._state.received(stream))
             if sequence > 0:
                 positions[stream] = sequence
@@ -147,20 +143,16 @@ class Acknowledgements:
         return self._frames(domain, announced)
 
     def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
-        acks = [self._inbox.ack(stream, sequence) for stream, sequence in positions.items()]
+        acks = [
+            sync_pb2.StreamAck(stream=stream_to_message(stream), sequence=sequence)
+            for stream, sequence in positions.items()
+        ]
         pages = [
             acks[i : i + POSITIONS_PER_FRAME] for i in range(0, len(acks), POSITIONS_PER_FRAME)
         ]
         return [
             sync_pb2.Frame(ack=sync_pb2.Ack(durable_at=durable_at, streams=page)) for page in pages
         ]
-
-    def _stream_of(self, entry: sync_pb2.StreamAck) -> StreamId:
-        if entry.HasField("stream"):
-            return stream_from_message(entry.stream)
-        if entry.stream_index < len(self._outbox.interned):
-            return self._outbox.interned[entry.stream_index]
-        raise PeerError(f"acknowledged stream number {entry.stream_index} was never used")
 
     def _last_valid(self, stream: StreamId) -> int:
         """Returns the last event that a peer must take. Peers that know a stream's limit refuse later events."""

@@ -5,14 +5,12 @@ from __future__ import annotations
 from federation.state.retirement import why_retired
 from federation.state.state import State
 from federation.sync.effects import Close
-from federation.sync.settings import PeerRole, Settings
+from federation.sync.settings import Settings
 from souverix.internal.v1 import sync_pb2
 
 #: Supported protocol versions, best first.
-VERSIONS = (2, 1)
+VERSIONS = (3,)
 
-#: From this version on, runs may lack old events.
-REMOVED_EVENTS_VERSION = 2
 
 #: Bytes of runs that a peer may send before they are durable here. Eight frames keep the disks of both sides busy and
 #: limit memory.
@@ -34,10 +32,6 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         sync_interval_ms=settings.sync_interval_ms,
         holds_changes=settings.is_held is not None,
         master_for_ms=settings.master_for_ms,
-        takes_replicas=settings.peer_role is PeerRole.PARENT,
-        takes_tunnels=settings.peer_role is PeerRole.PARENT,
-        takes_feeds=settings.peer_role is PeerRole.PARENT,
-        serves_sboms=True,
     )
 
 

@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from federation.errors import PeerError
 from federation.events.chain import REMOVED
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
@@ -182,15 +181,12 @@ class Outbox:
         max_deferred_bytes: int | None,
         transport: Transport | None = None,
     ) -> None:
-        self._transport = transport or Transport(None)
+        #: None for a bundle file.
+        self._transport = transport
         self.sent: dict[StreamId, int] = {}
-        #: False if the peer runs a release that refuses runs without their old events.
-        self.may_lack_events = True
         self._ready = _Queue()
         self._deferred = _Queue()
         self._max_deferred_bytes = max_deferred_bytes
-        self.interned: list[StreamId] = []
-        self._index: dict[StreamId, int] = {}
         self._state = state
         self._is_selected = is_selected
         #: Most events in one joined run; 0: the default.
@@ -244,7 +240,7 @@ class Outbox:
     @property
     def has_backlog(self) -> bool:
         """Tells whether events were read, and wait to be sent."""
-        return bool(self._ready.runs or self._deferred.runs) or self._transport.holds_events
+        return bool(self._ready.runs or self._deferred.runs) or self._waits_in_transport
 
     def next_frame(
         self, in_flight_bytes: int, *, control_is_live: bool = False
@@ -298,10 +294,7 @@ class Outbox:
 
     def take(self, reading: LogReading, commits: Sequence[event_pb2.Commit]) -> bool:
         """Turns commits into frames and advances the cursors, unless `reposition` has moved them meanwhile. Tells
-        whether control events written during the session overtake other events.
-
-        Raises `PeerError` if the peer lacks events that were removed, and cannot take what is left.
-        """
+        whether control events written during the session overtake other events."""
         next_offset = commits[-1].offset + 1 if commits else reading.first_offset
         if not reading.control_only and self._cursor == reading.first_offset:
             self._cursor = next_offset
@@ -310,7 +303,7 @@ class Outbox:
         overtaking = self._max_deferred_bytes is not None and (
             bool(self._deferred.runs)
             or self._cursor < self._state.next_offset
-            or self._transport.holds_events
+            or self._waits_in_transport
         )
         joined: dict[StreamId, _Joined] = {}
         lasts: dict[StreamId, float] = {}
@@ -330,9 +323,15 @@ class Outbox:
         return behind and bool(self._ready.runs) and next_offset > self._live_from
 
     @property
+    def _waits_in_transport(self) -> bool:
+        return self._transport is not None and self._transport.holds_events
+
+    @property
     def _is_thin(self) -> bool:
+        if self._transport is None:
+            return False
         rate = self._transport.path.bytes_per_s or 0.0
-        return self._transport.uses_packets and rate * THIN_FRAME_S < MAX_JOINED_BYTES
+        return rate * THIN_FRAME_S < MAX_JOINED_BYTES
 
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
@@ -370,11 +369,6 @@ class Outbox:
             first = sent + 1
         size = sum(map(len, events))
         lacks_events = REMOVED in events
-        if lacks_events and not self.may_lack_events:
-            raise PeerError(
-                "it needs events that were removed here because they are old, and runs a release that cannot take what "
-                "is left of them; upgrade it"
-            )
         batch = joined.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id
@@ -394,27 +388,18 @@ class Outbox:
 
     def _flush(self, joined: dict[StreamId, _Joined], stream: StreamId, overtaking: bool) -> None:
         run = joined.pop(stream)
-        is_large = self._transport.uses_packets and self._ready.size + run.size > SHARED_BYTES
+        is_large = self._transport is not None and self._ready.size + run.size > SHARED_BYTES
         waits = stream.lane is not Lane.CONTROL and (overtaking or is_large or self._deferred.runs)
         (self._deferred if waits else self._ready).put(run)
 
     def _frame(self, joined: list[_Joined], *, is_backlog: bool) -> RunsFrame:
-        """Without packets, the first run of a stream in this session announces the stream's name and number."""
         frame = sync_pb2.Frame()
         for run in joined:
-            added = frame.runs.runs.add(
+            frame.runs.runs.add(
+                stream=stream_to_message(run.stream),
                 first_sequence=run.first_sequence,
                 events=run.events,
                 seal=run.seal,
                 removed_stamp=run.removed_stamp,
             )
-            if self._transport.uses_packets:
-                added.stream.CopyFrom(stream_to_message(run.stream))
-                continue
-            index = self._index.get(run.stream)
-            if index is None:
-                index = self._index[run.stream] = len(self.interned)
-                self.interned.append(run.stream)
-                frame.runs.interns.add(index=index, stream=stream_to_message(run.stream))
-            added.stream_index = index
         return RunsFrame(frame, sum(run.size for run in joined), is_backlog)

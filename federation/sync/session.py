@@ -37,7 +37,7 @@ from federation.sync.effects import (
     Send,
     sends,
 )
-from federation.sync.handshake import REMOVED_EVENTS_VERSION, dismissal_of, hello_of, refusal_of
+from federation.sync.handshake import dismissal_of, hello_of, refusal_of
 from federation.sync.inbox import MAX_STREAMS, Inbox
 from federation.sync.intake import Intake, lanes_of, waits_in
 from federation.sync.lag import SyncDebt
@@ -112,7 +112,6 @@ class Session:
             settings.domain,
             self.scope,
             self._outbox,
-            self._inbox,
             keeps_values=settings.keeps_values,
         )
         self._divergence = Divergence(self.scope)
@@ -140,7 +139,7 @@ class Session:
         if self.phase is Phase.CLOSED:
             return []
         self.heartbeats.heard(now_ms)
-        if not (self.transport.uses_packets and frame.HasField("packet")):
+        if not (self.transport.is_open and frame.HasField("packet")):
             return self._take(frame, now_ms, clock)
         try:
             frames = self.transport.unpack(frame.packet, now_ms)
@@ -178,11 +177,8 @@ class Session:
         reading, self._reading = self._reading, None
         if reading is None or self.phase is not Phase.SYNCING:
             return []
-        try:
-            if self._outbox.take(reading, commits):
-                self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
-        except PeerError as error:
-            return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_VERSION, str(error)))
+        if self._outbox.take(reading, commits):
+            self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         return self._pump(now_ms)
 
     def advanced(
@@ -359,7 +355,6 @@ class Session:
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
         self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
-        self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
         self._outbox.batch_events = self._settings.batch_events_of(self.peer)
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)

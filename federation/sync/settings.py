@@ -60,7 +60,7 @@ class Settings:
     replay_limit: ReplayLimit | None = None
     #: Returns what a child may still send, by the id of its controller. None on the side that dials.
     budget_of: Callable[[str], ChildBudget] | None = None
-    #: Returns what earlier sessions with a peer have left, by its id. None if the driver sends whole frames.
-    path_of: Callable[[str], PeerPath] | None = None
+    #: Returns what earlier sessions with a peer have left, by its id.
+    path_of: Callable[[str], PeerPath] = lambda peer: PeerPath()
     #: True if the driver stores blobs. Telemetry is then acknowledged only once its blobs are here.
     keeps_values: bool = False

@@ -40,12 +40,12 @@ DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 def full_autonomy() -> authority_pb2.Autonomy:
     """Returns the autonomy of a new domain that names none."""
     return authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True, binds=True
+        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
     )
 
 
 def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
-    """Returns the conflict strategy of an existing domain. One without a strategy is older than strategies."""
+    """Returns the conflict strategy of an existing domain. Without a declared one, the master-of-record wins."""
     return spec.conflict_strategy or domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 
 
@@ -78,8 +78,7 @@ class DomainDeclaration:
     controller: str = ""
     #: Raw Ed25519 public key of that controller, 32 bytes; empty if no key is granted now.
     public_key: bytes = b""
-    #: None: no flags, with the meaning of earlier releases.
-    autonomy: authority_pb2.Autonomy | None = field(default_factory=full_autonomy)
+    autonomy: authority_pb2.Autonomy = field(default_factory=full_autonomy)
     sync: authority_pb2.SyncStrategy | None = None
     reason: str = ""
 

@@ -189,11 +189,11 @@ def clashes_due(state: State, subject: str) -> list[Key]:
 
 def _chain_ids(state: State, subject: str, chain: Chain) -> set[str]:
     writes = ((d, state.winner(Key(d, subject, PLACEMENT))) for d in chain.domains)
-    return {chain_id_of(domain, write) for domain, write in writes if write is not None} - {""}
+    return {chain_id_of(domain, write) for domain, write in writes if write is not None}
 
 
 def chain_id_of(domain: str, placement: Write) -> str:
-    """Returns the id of the chain of a placement in a domain, or an empty string if an earlier release moved it."""
+    """Returns the id of the chain of a placement in a domain."""
     placed = _placed(placement.raw)
     return placed.chain_id if placed.moved_from else f"{domain}/{placement.stamp}"
 

@@ -63,8 +63,7 @@ def _published_key(session: Session, domain: str) -> secret_pb2.SecretKey:
         if time.monotonic() > deadline_s:
             raise ClientError(
                 f"the key for secrets of domain {domain} has not come from {reply.controller} yet",
-                "repeat this after that controller has synced in both directions, or ask it directly; if it is of an "
-                "earlier release, upgrade it",
+                "repeat this after that controller has synced in both directions, or ask it directly",
             )
         time.sleep(KEY_POLL_S)
     return reply.key
@@ -114,7 +113,7 @@ def _key_of(session: Session, name: str) -> PublicKey:
     if not published_key.public_key:
         raise BadInput(
             f"node {node} has no key for secrets yet",
-            "its agent makes one at its start, and presents it when it connects; update agents of earlier releases",
+            "its agent makes one at its start, and presents it when it connects",
         )
     try:
         key = public_key_in(published_key.public_key)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -116,12 +115,6 @@ def _with_conditions(
     context: click.Context, option: click.Parameter, text: str | None
 ) -> str | None:
     """Joins --filter and the conditions. AND has the lowest precedence in filters, so no part needs parentheses."""
-    if re.search(r"(?<![\w.])desired_policy\b", text or ""):
-        click.echo(
-            "warning: desired_policy finds only nodes that name the policy themselves, and is now called"
-            " declared_policy; policies:ID also finds those that inherit it",
-            err=True,
-        )
     conditions = context.meta.get(_CONDITIONS)
     return " AND ".join(filter(None, [text, *conditions])) if conditions else text
 

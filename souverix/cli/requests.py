@@ -37,13 +37,6 @@ COMPONENT_FIELDS = {"component_versions": "target_version", "component_updaters"
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
     """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and Refused."""
     fill(request, option_values)
-    try:
-        return session.connection.call(request)
-    except Refused as error:
-        if error.reason != "FIELDS_UNKNOWN" or not getattr(request, "renewed_fields", ()):
-            raise
-    # A controller of an earlier release has no layers that a value would have to beat.
-    request.ClearField("renewed_fields")  # type: ignore[attr-defined]
     return session.connection.call(request)
 
 

@@ -266,11 +266,6 @@ class AsyncClient:
             except Unreachable as error:
                 unreachable, refused = error, Refused.of(error, method, self.address)
             except Refused as error:
-                if error.reason == "FIELDS_UNKNOWN" and getattr(request, "for_change", False):
-                    # An earlier controller has only the recorded phase, so it selects the same nodes.
-                    request = _copy(request)
-                    request.for_change = False
-                    continue
                 refused, is_late = error, error.code is StatusCode.DEADLINE_EXCEEDED
                 if answered or not (is_late or refused.is_retryable_elsewhere):
                     raise  # This controller knows the outcome of earlier attempts.

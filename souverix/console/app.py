@@ -105,7 +105,7 @@ PAGES_WITH_PAST = {
 PAST_TOO_WIDE = "PAST_TOO_WIDE"
 
 _ERROR_PAGES = {
-    StatusCode.UNIMPLEMENTED: ("This controller is of an earlier release", 404),
+    StatusCode.UNIMPLEMENTED: ("This controller does not support this page", 404),
     StatusCode.NOT_FOUND: ("Not found", 404),
     StatusCode.INVALID_ARGUMENT: ("Not understood", 400),
     StatusCode.PERMISSION_DENIED: ("You may not see this", 403),
@@ -164,7 +164,6 @@ class Renderer:
             "format_action": commands.format_action,
             "audit": audit,
             "step_of": attention.step_of,
-            "title_of": attention.title_of,
             "answer": commands.answer_of,
             "duration": format_whole_duration,
         }
@@ -377,8 +376,6 @@ def _error_page(error: ClientError) -> tuple[View, int]:
         title, status = _ERROR_PAGES[StatusCode.INVALID_ARGUMENT]
     elif isinstance(error, Refused):
         title, status = _ERROR_PAGES.get(error.code, (title, status))
-        if error.code is StatusCode.UNIMPLEMENTED:
-            return View("error", title, {"error": "Upgrade it to see this page."}), status
     return View("error", title, {"error": plain_denial(str(error))}), status
 
 

@@ -26,18 +26,8 @@ class View(NamedTuple):
     is_live: bool = True
 
 
-async def if_implemented(answer: Awaitable[T]) -> T | None:
-    """Returns an answer, or None if the controller is of an earlier release that does not serve the call."""
-    try:
-        return await answer
-    except Refused as refused:
-        if refused.code is not StatusCode.UNIMPLEMENTED:
-            raise
-    return None
-
-
 async def if_understood(answer: Awaitable[T]) -> T | None:
-    """Returns an answer, or None if the controller finds the request invalid, as an earlier one does a new field."""
+    """Returns an answer, or None if the controller finds the request invalid."""
     try:
         return await answer
     except Refused as refused:

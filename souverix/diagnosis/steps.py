@@ -191,30 +191,13 @@ class RouteTest:
                 )
                 answered_s = time.time()
         except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED or self._is_for_enrollment():
-                raise self._refusal(error) from error
-            for step in (Step.CLOCK, Step.IDENTITY, Step.ROLE):
-                yield Finding(step, Outcome.UNTESTED, "a relay of an earlier release does not tell")
-            return
+            raise self._refusal(error) from error
         yield _check_clock(answer, asked_s, answered_s)
         if destination.tls is None:
             yield Finding(Step.IDENTITY, Outcome.UNTESTED, "without TLS, nobody proves a name")
         else:
             yield Finding(Step.IDENTITY, Outcome.OK, f"accepted as {answer.principal}")
         yield check_role(answer)
-
-    def _is_for_enrollment(self) -> bool:
-        """Tells whether the listener shows its trust anchors, as only those for enrollment do."""
-        try:
-            opening = Dialer(is_blocking=True).reopen(
-                self.route, self.destination.tls, self.timeout_s
-            )
-            with run_blocking(opening).channel as channel:
-                method = "/souverix.agent.v1.JoinService/GetTrustAnchors"
-                channel.unary_unary(method)(b"", timeout=self.timeout_s)
-        except grpc.RpcError:
-            return False
-        return True
 
     def _refusal(self, error: Any) -> Fault:
         destination, tls = self.destination, self.destination.tls
@@ -262,8 +245,6 @@ def _check_time(certificate: x509.Certificate) -> None:
 
 
 def _check_clock(answer: Answer, asked_s: float, answered_s: float) -> Finding:
-    if not answer.HasField("clock"):
-        return Finding(Step.CLOCK, Outcome.UNTESTED, "an earlier release does not tell its time")
     # It has read its clock at some time during the call. Only the rest is a difference for certain.
     theirs_s = answer.clock.ToMicroseconds() / 1e6
     ahead_s = min(max(theirs_s, asked_s), answered_s) - theirs_s

@@ -145,7 +145,7 @@ def link_role(answer: Answer, cure: str) -> Finding:
         master = answer.standby.master_address or "not known there"
         return Finding(Step.ROLE, Outcome.UNTESTED, f"this is a standby; the master is {master}")
     if not answer.HasField("link"):
-        return Finding(Step.ROLE, Outcome.UNTESTED, "a relay or an earlier release does not tell")
+        return Finding(Step.ROLE, Outcome.UNTESTED, "a relay does not tell")
     return Finding(Step.ROLE, Outcome.OK, "the master would accept the link")
 
 

@@ -95,7 +95,7 @@ class Dialer:
     """Dials the replicas of one controller, and remembers which routes have worked. Close it after use.
 
     `options` are those of its channels. With `is_blocking`, these are blocking ones, and the coroutines never wait for
-    an event loop. A proxy is tried after the direct routes, or before them with `proxy_first`.
+    an event loop. A proxy is tried after the direct routes.
     """
 
     def __init__(
@@ -103,13 +103,12 @@ class Dialer:
         options: Options = (),
         *,
         is_blocking: bool = False,
-        proxy_first: bool = False,
         environment: Mapping[str, str] = os.environ,
     ) -> None:
         self._options = options
         self._is_blocking = is_blocking
         self._environment = environment
-        self._history = History(proxy_first)
+        self._history = History()
         #: Attempts that were overtaken. If the winner is a standby, one of them may be with an overloaded master, which
         #: has to begin again for each new attempt.
         self._overtaken: dict[Route, _Running] = {}

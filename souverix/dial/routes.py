@@ -91,12 +91,11 @@ class History:
     A round is a series of connections that end with a refusal. Each route gets one turn in it.
     """
 
-    def __init__(self, proxy_first: bool = False) -> None:
+    def __init__(self) -> None:
         #: How long the last handshake took, in seconds. 0 before the first.
         self.handshake_s = 0.0
         #: The address that a standby has named as the master's, and the configured address of that standby.
         self.hint: tuple[str, str] | None = None
-        self._proxy_first = proxy_first
         self._ways: dict[str, str] = {}
         self._counter = itertools.count(1)
         self._refusals: dict[Route | str, int] = {}
@@ -185,8 +184,7 @@ class History:
 
     def _is_detour(self, route: Route) -> bool:
         """True for the proxy if the address is reached directly, and the other way round."""
-        way = self._ways.get(route.address)
-        return bool(route.proxy) != (self._proxy_first if way is None else way == "proxy")
+        return bool(route.proxy) != (self._ways.get(route.address) == "proxy")
 
     def _note(self, table: dict[Route | str, int], route: Route) -> None:
         if len(table) >= MAX_REMEMBERED:

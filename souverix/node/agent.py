@@ -383,7 +383,7 @@ class Agent:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
                 chunk = nodelink_pb2.ValueChunk(digest=send.digest, data=data)
-                if send.may_compress and len(packed := zlib.compress(data)) < len(data):
+                if len(packed := zlib.compress(data)) < len(data):
                     chunk.data, chunk.is_zlib = packed, True
                 return _frame(chunk=chunk)
             case effects.SendLeaveRequest():
@@ -427,15 +427,11 @@ class Agent:
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
             run=self.run_id,
-            keeps_commands=True,
             held_commands=self._ledger.held(),
             has_desired_state=self._applier.has_desired_state,
             desired_state_digest=self._applier.desired_state_digest,
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
-            takes_heartbeat_timing=True,
-            takes_releases=True,
-            takes_applications=True,
             takes_tunnels=self._tunnels is not None,
             takes_upcoming=self._components.is_used and not self._settings.connect_interval_s,
             pin_successions_digest=self._successions.digest() if self._components.is_used else None,
@@ -467,7 +463,7 @@ class Agent:
         self._identity.store_domain(welcome.domain)
         self._identity.store_linked_program(PROGRAM)
         self._on_linked(self._link.address)
-        self._visits.welcomed(welcome)
+        self._visits.welcomed()
         results, backlog = self._announce_results(), self._backlog.waiting
         self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
         if not welcome.locked:

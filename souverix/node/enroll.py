@@ -19,6 +19,7 @@ from souverix.node.settings import (
     load_settings,
     split_addresses,
 )
+from souverix.node.storage.state_format import check_state_format
 from souverix.settings.options import combined, option
 from souverix.tpm.errors import TpmError
 from souverix.trust.certificates import fingerprint as fingerprint_of
@@ -247,6 +248,8 @@ def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple
         raise SettingsInvalid(
             "where is the certificate kept? Add --tls DIR, or a directory as tls in the file"
         )
+    if settings.state_dir:
+        check_state_format(Path(settings.state_dir))
     return settings, directory
 
 

@@ -23,6 +23,7 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import enroll_into, own_controller, pinned_roots
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import is_running, link_status
+from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.pin_files import pins_file_of
 from souverix.settings.applications import UPDATERS
 from souverix.settings.options import option
@@ -139,6 +140,7 @@ def join(
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
         raise SettingsInvalid(f"{config}: tls must name a directory")
+    check_state_format(Path(settings.state_dir))
     pinned_signers = _read_pins(pins) if pins else None
     try:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)

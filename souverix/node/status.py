@@ -66,7 +66,7 @@ def link_status(state_dir: Path) -> LinkStatus:
     """How the link stands now, as the running agent tells."""
     if not is_running(state_dir):
         return LinkStatus(False, _NOT_RUNNING)
-    unknown = "the link is unknown: the agent does not answer; it starts, hangs, or is of an earlier release"
+    unknown = "the link is unknown: the agent does not answer; it is starting, or hangs"
     return ask_agent(state_dir) or LinkStatus(False, unknown)
 
 

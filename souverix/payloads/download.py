@@ -42,7 +42,7 @@ OPTIONS = (
     ("grpc.keepalive_time_ms", 10_000),
 )
 
-#: A server of an earlier release must not send far ahead of a reader that rests: the link would carry more than it may.
+#: An unpaced download must not run far ahead of a reader that rests: the link would carry more than it may.
 _LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.lookahead_bytes", 64 * 1024))
 
 _ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
@@ -139,7 +139,7 @@ def _answers(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) ->
 async def _messages(
     connection: Connection, digest: str, offset: int, limits: LinkLimits
 ) -> AsyncGenerator[Any]:
-    """Yields the messages of one download, which is paced if the server can do that. Raises `grpc.aio.AioRpcError`."""
+    """Yields the messages of one paced download. Raises `grpc.aio.AioRpcError`."""
     stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
     # A handshake has two round trips or more.
     window = ReceiveWindow(offset, connection.handshake_s / 2, limits.piece_bytes, time.monotonic())
@@ -156,11 +156,8 @@ async def _messages(
             yield message
         return
     except grpc.aio.AioRpcError as error:
-        # gRPC reports INTERNAL if a refusal overtakes the first write.
-        if has_begun or error.code() not in (
-            grpc.StatusCode.UNIMPLEMENTED,
-            grpc.StatusCode.INTERNAL,
-        ):
+        # gRPC reports INTERNAL if a refusal overtakes the first write. The unpaced call tells the real status.
+        if has_begun or error.code() is not grpc.StatusCode.INTERNAL:
             raise
     max_bytes = piece_bytes(connection.handshake_s, limits.piece_bytes or PIECE_BYTES)
     request = payload_pb2.DownloadPayloadRequest(

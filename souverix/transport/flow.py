@@ -101,14 +101,9 @@ class Flow(Generic[Out, In]):
         self._receipt = 0
 
     def start(self, held: Iterable[Any]) -> None:
-        """Notes that the peer takes fragments and sends receipts. `held` is from its `Resumption`."""
+        """Starts pacing, after the handshake. `held` is from the peer's `Resumption`."""
         self._window = SendWindow(self.path)
         self._held = {each.digest: each.size_bytes for each in list(held)[:MAX_HELD]}
-
-    @property
-    def is_started(self) -> bool:
-        """Whether the peer takes fragments."""
-        return self._window is not None
 
     @property
     def is_sending(self) -> bool:

@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
+from controller.replica.node_rules import check_autonomy
 from controller.replica.writes import WriteContext, check_repeat
 from federation.errors import AuthorityError, FederationError
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
@@ -194,17 +195,14 @@ class Commands:
                 check_repeat(earlier, request, content)
                 controller.tell(f"knows request {request}, and writes nothing")
                 return True
-            needed, link_up = (
-                PERMISSIONS.get(aspect, Permission.OPERATE),
-                self._is_linked(at, master),
-            )
-            place = table.decide_write(
-                me.controller, me.domain, domain, needed, link_up=link_up
-            ).place
+            link_up = self._is_linked(at, master)
+            place = table.decide_write(me.controller, me.domain, domain, link_up=link_up).place
             if place is Placement.FORWARD:
                 return False
             is_unconfirmed = place is Placement.LOCAL_UNCONFIRMED
-            draft(WriteContext(proposal, USER, is_unconfirmed, request, content))
+            context = WriteContext(proposal, USER, is_unconfirmed, request, content)
+            check_autonomy(context, [PERMISSIONS.get(aspect, Permission.OPERATE)], domain)
+            draft(context)
             record = audit_pb2.AuditRecord(principal=USER, action=self._command)
             write_audit(proposal, record, domain=domain)
             return True

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from controller.fleet.audit.entries import write_audit
+from controller.replica.node_rules import check_autonomy
+from controller.replica.writes import WriteContext
 from federation.errors import AuthorityError, FederationError, NotFound
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.causality import Context, join
@@ -136,7 +138,7 @@ class Clients:
         def write(proposal: Proposal) -> bool:
             table = proposal.state.authority
             decision = table.decide_write(
-                actor.name, actor.domain, child.parent_domain, Permission.OPERATE, link_up=False
+                actor.name, actor.domain, child.parent_domain, link_up=False
             )
             if decision.place is not Placement.LOCAL:
                 return False
@@ -274,7 +276,6 @@ class Clients:
             controller.name,
             controller.domain,
             request.domain,
-            request.permission,
             link_up=record is not None
             and record.master_of_record not in beyond_reach
             and self._is_up(controller, record.master_of_record),
@@ -282,6 +283,8 @@ class Clients:
         if decision.place is Placement.FORWARD:
             return Decision(forward_to=decision.master)
         unconfirmed = decision.place is Placement.LOCAL_UNCONFIRMED
+        context = WriteContext(proposal, PRINCIPAL, unconfirmed, request.request_id, b"")
+        check_autonomy(context, [request.permission], request.domain)
         if unconfirmed and replica.passed_on.master_of((PRINCIPAL, request.request_id)) is not None:
             if not self._fleet.history.doubtful[replica.process, request.request_id]:
                 raise InvariantViolated(

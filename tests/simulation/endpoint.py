@@ -89,8 +89,6 @@ class Endpoint:
         self.open = True
         self.child = connection.link.child
         link = connection.link
-        # A third of the fast links has an earlier release at its ends.
-        takes_packets = link.is_slow or link.delay_ms % 3 > 0
         path = link.paths.setdefault(replica.name, PeerPath())
         self.session = Session(
             replica.state,
@@ -105,7 +103,7 @@ class Endpoint:
                 batch_events_of=lambda peer: batch_events,
                 replay_limit=Crowd(replica),
                 budget_of=replica.controller.budget_of if role is PeerRole.CHILD else None,
-                path_of=(lambda _: path) if takes_packets else None,
+                path_of=lambda _: path,
             ),
         )
         self._connection = connection

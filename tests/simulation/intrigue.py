@@ -7,7 +7,7 @@ from collections.abc import Callable
 from federation.events.chain import extend, seal
 from federation.events.codec import ASPECTS, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.authority import Permission, Placement
+from federation.rules.authority import Placement
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
@@ -106,7 +106,7 @@ class Intrigue:
         def expel(proposal: Proposal) -> bool:
             state = proposal.state
             decision = state.authority.decide_write(
-                actor.name, actor.domain, child.parent_domain, Permission.OPERATE, link_up=False
+                actor.name, actor.domain, child.parent_domain, link_up=False
             )
             if decision.place is not Placement.LOCAL:
                 return False

@@ -1,8 +1,9 @@
-"""The check of the protobuf contract finds a break, in a fresh clone too."""
+"""The check of the protobuf contract finds a break, until its baseline is moved."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,16 +17,23 @@ pytestmark = pytest.mark.usefixtures("outside")
 ROOT = Path(__file__).resolve().parents[2]
 
 
+def commit(repository: Path) -> None:
+    """Commits all changes."""
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    subprocess.run([*git, "add", "."], cwd=repository, check=True)
+    subprocess.run([*git, "commit", "-qm", "change", "--no-gpg-sign"], cwd=repository, check=True)
+
+
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    """A fresh clone, whose last commit counts as released."""
-    path = tmp_path / "clone"
-    subprocess.run(["git", "clone", "-q", ROOT, path], check=True)
-    released = subprocess.run(
-        ["git", "rev-parse", "HEAD"], cwd=path, capture_output=True, text=True, check=True
-    )
-    (path / "proto" / "RELEASED").write_text(released.stdout)
-    return path
+    """A repository with the contract and the check, whose only commit is the baseline."""
+    shutil.copytree(ROOT / "proto", tmp_path / "proto")
+    (tmp_path / "tools").mkdir()
+    for name in ("buf.yaml", "tools/breaking.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    commit(tmp_path)
+    return tmp_path
 
 
 def check(clone: Path) -> subprocess.CompletedProcess[str]:
@@ -40,19 +48,25 @@ def check(clone: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_field_of_another_type_is_found(clone: Path) -> None:
+def test_a_field_of_another_type_is_found_until_the_baseline_moves(clone: Path) -> None:
     assert check(clone).returncode == 0
     policy = clone / "proto" / "souverix" / "v1" / "policy.proto"
     text = policy.read_text()
     assert "string display_name = " in text
     policy.write_text(text.replace("string display_name = ", "uint64 display_name = "))
+    commit(clone)
     done = check(clone)
     assert done.returncode != 0
     assert "display_name" in done.stdout
 
+    (clone / "proto" / "BASELINE").write_text("- Changed a type.\n")
+    assert "skipped" in check(clone).stdout
+    commit(clone)
+    assert "nothing is broken" in check(clone).stdout
 
-def test_a_released_contract_that_is_not_there_is_told_of(clone: Path) -> None:
-    (clone / "proto" / "RELEASED").write_text("0" * 40 + "\n")
+
+def test_a_missing_baseline_fails_the_check(clone: Path) -> None:
+    (clone / "proto" / "BASELINE").unlink()
     done = check(clone)
     assert done.returncode == 1
-    assert "there is no commit" in done.stdout
+    assert "proto/BASELINE is missing" in done.stdout

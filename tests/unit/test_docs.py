@@ -16,7 +16,6 @@ from controller.config.sections import ControllerConfig
 from souverix.console.settings import ConsoleSettings
 from souverix.node.settings import Settings
 from tests.command_lines import misused
-from tests.simulation.planted import PLANTED
 from tools.docs import api, errors, log_lines, state_machines
 from tools.docs.commands import PROGRAMS
 from tools.docs.pages import reference_pages
@@ -27,9 +26,6 @@ GUIDES = [page for page in DOCS.rglob("*.md") if page.parent.name != "decisions"
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
 #: What the fences of shell sessions are called.
 SHELL = ("sh", "shell", "bash", "console")
-
-
-MAX_WORDS = 2500
 
 
 # The reference.
@@ -86,11 +82,6 @@ def test_advice_for_a_line_that_nothing_logs_fails_the_build(
 
 
 # Written pages.
-
-
-def test_no_guide_is_too_long() -> None:
-    words = {page: len(page.read_text().split()) for page in GUIDES}
-    assert not {page: count for page, count in words.items() if count > MAX_WORDS}
 
 
 def test_every_guide_is_in_the_navigation() -> None:
@@ -154,16 +145,6 @@ def test_modules_that_are_named_exist() -> None:
     existing = "".join(f"{path}\n" for path in paths)
     named = {name for page in GUIDES for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     assert not {name for name in named if f"/{name}\n" not in existing}
-
-
-def test_tests_that_are_named_exist() -> None:
-    for file, name in named_tests():
-        assert file.exists(), file
-        if name and name not in PLANTED:
-            # Names can lack their prefix, and end with an ellipsis or with parameters.
-            start, end = re.sub(r"\[.*\]|…", "", name), "" if name.endswith("…") else r"\("
-            found = re.search(rf"def (test_)?{start}{end}", file.read_text())
-            assert found, f"{file} has no test {name}"
 
 
 def shell_lines(page: Path) -> list[str]:

@@ -56,7 +56,7 @@ def test_an_agent_does_not_take_a_directory_that_all_users_share(tmp_path: Path)
 
 
 async def test_a_controller_makes_an_existing_data_directory_private(tmp_path: Path) -> None:
-    os.chmod(tmp_path, 0o755)  # noqa: S103 as an earlier release made it
+    os.chmod(tmp_path, 0o755)  # noqa: S103 as an operator may create it
     config = ControllerConfig(
         ControllerSection("global-control", "global", tmp_path, "r1"),
         TrustSection("00" * 32, tmp_path / "key.pem"),

@@ -12,8 +12,8 @@ from tools.docs.markdown import table
 HEAD = """\
 # Attention kinds
 
-These are all kinds of items in the [attention queue](../concepts/attention.md). The limits that they name are
-[settings](settings.md#attention), as are the weights.
+These are all kinds of items in the [attention queue](../concepts/attention.md). Their weights are
+[settings](settings.md#attention).
 
 - **Local** items are shown only by the controller that observes the cause, and not for past times. Its standby replicas
   have no links, and show no items about links. All other items follow from replicated events.

@@ -79,7 +79,6 @@ class DomainPlan:
                 can_operate_isolated=True,
                 can_modify_policies=self.can_modify_policies,
                 can_deploy_versions=self.can_deploy_versions,
-                binds=True,
             ),
             sync=sync,
         )

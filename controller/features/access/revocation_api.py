@@ -52,7 +52,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
     kind = _Revocations(revocation_pb2.Revocation, COLLECTION, REVOCATION, deletable=False)
     #: Any controller at or above the domain may revoke. A revocation must not wait for the domain's master-of-record.
-    permissions = ()
+    needs_authority = False
 
     async def revoke_certificate(
         self, request: revocation_pb2.RevokeCertificateRequest, caller: Caller

@@ -38,7 +38,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
     def describe(source: str) -> Sequence[Condition]:
         return sources.evaluate(source)[1].conditions
 
-    sources = FactSources(facts, history, rules, replica.config.controller.domain)
+    sources = FactSources(facts, history, rules.limits(), replica.config.controller.domain)
     sources.begin(time_ms)
     queue = AttentionQueue(describe, rules.group_above)
     nodes = (

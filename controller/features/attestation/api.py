@@ -23,7 +23,6 @@ from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
-    POLICIES,
     domain_to_write,
     freshness_of,
     node_in,
@@ -140,9 +139,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             now_ms = freshness_of(self._replica).now_ms
             reply.attestation.CopyFrom(_attestation(facts, subject, domain, now_ms))
 
-        return await write(
-            self._replica, request, caller, domain, subject, decide, show, permissions=POLICIES
-        )
+        return await write(self._replica, request, caller, domain, subject, decide, show)
 
     async def get_attestation(
         self, request: attestation_pb2.GetAttestationRequest, caller: Caller

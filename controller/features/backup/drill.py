@@ -34,7 +34,6 @@ async def rehearse(reader: BackupReader, directory: Path, progress: Progress) ->
             config,
             controller=replace(config.controller, data_dir=scratch_dir / "data"),
             log=LogSection(kind="sqlite"),
-            values_dir="",
         )
         config = restore_moves(reader, config)
         # Secrets are verified, but not written: the disk of the backups may have them only encrypted.

@@ -27,7 +27,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from souverix.formats.backup.encryption import encryptor
 from souverix.formats.backup.keys import format_recipient, parse_recipient
-from souverix.formats.backup.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
+from souverix.formats.backup.layout import BLOBS, FILES, FORMAT_VERSION, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
 from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
 from souverix.trust.bounded_files import read_bounded
@@ -91,6 +91,7 @@ class BackupMaker:
         sources, replica = self._sources, self._sources.replica
         identity = replica.config.controller
         backup = Backup(
+            format_version=FORMAT_VERSION,
             controller=identity.id,
             domain=identity.domain,
             replica=identity.replica,

@@ -26,7 +26,6 @@ from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import found_cluster, locked, open_log
 from controller.replica.continuity import IncarnationFile, witness_in
-from controller.replica.owners import set_adopted
 from souverix.formats.backup.layout import (
     BLOBS,
     CONFIGURATION,
@@ -161,8 +160,6 @@ class _Restore:
         self._restored = Restored()
 
     async def run(self, reader: BackupReader, progress: Progress) -> Restored:
-        # Content of a backup without owners is adopted at the next start.
-        await asyncio.to_thread(self._set_adopted, False)
         for member in reader.members():
             await self._put(member)
             progress(member.size)
@@ -180,7 +177,6 @@ class _Restore:
             await asyncio.to_thread(self._archive.add, member.content(MAX_SEGMENT_BYTES))
         elif name == OWNERS:
             await self._blobs.owners.load(member.content(MAX_OWNERS_BYTES))
-            await asyncio.to_thread(self._set_adopted, True)
         elif name.startswith(BLOBS):
             data = member.content(MAX_CHUNK_BYTES)
             await self._blobs.put(f"sha256:{name.removeprefix(BLOBS)}", data)
@@ -190,10 +186,6 @@ class _Restore:
             named_file = self._files_by_setting.get(name.removeprefix(FILES))
             if named_file is not None:
                 self._put_file(named_file, member.content(MAX_FILE_BYTES))
-
-    def _set_adopted(self, adopted: bool) -> None:
-        for store in (self._blobs, self._payloads):
-            set_adopted(store.directory, adopted)
 
     def _put_payload(self, digest: str, member: Member) -> None:
         stored_payload = self._payloads.stat(digest)

@@ -124,7 +124,7 @@ class CommandService(Part):
 
         domain = next(iter(facts))
         reply: command_pb2.IssueCommandResponse = await write(
-            self._replica, request, caller, domain, subject, decide, show, permissions=()
+            self._replica, request, caller, domain, subject, decide, show, needs_authority=False
         )
         if request.validate_only:
             snapshot = await self._snapshot(list(facts))
@@ -192,7 +192,14 @@ class CommandService(Part):
 
         domain = next(domain for domain, _ in command_facts(self._state, command_id))
         return await write(
-            self._replica, request, caller, domain, request.name, decide, show, permissions=()
+            self._replica,
+            request,
+            caller,
+            domain,
+            request.name,
+            decide,
+            show,
+            needs_authority=False,
         )
 
     async def get_command(

@@ -13,10 +13,7 @@ from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, times
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import id_in_name
 from controller.replica.node_rules import (
-    OPERATE,
-    Permissions,
     check_etag,
-    permissions_to_declare,
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -28,7 +25,7 @@ from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, PLACEMENT
+from federation.events.aspects import AUTHORITY, CONFLICT, PLACEMENT
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -137,7 +134,6 @@ class ConflictService(Part):
             f"domains/{key.domain}/{key.subject}",
             decide,
             lambda _, reply: reply.conflict.CopyFrom(conflict_message(state, conflict_id)),
-            permissions=_first_permission(key, _event_of(state, key, chosen)),
         )
 
     def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
@@ -316,12 +312,3 @@ def _chosen(
         f"the conflict has {values} of {request.controller}: name one of {choices} by controller and sequence",
         field="sequence" if matches else "controller",
     )
-
-
-def _first_permission(key: Key, event: event_pb2.Event) -> Permissions:
-    """Returns the permission that decides whether the value may be restored in place of the master-of-record. The
-    aspect's rule checks the others.
-    """
-    if key.aspect == DESIRED_STATE:
-        return permissions_to_declare(event.desired_state)[:1]
-    return RULES[ruled_aspects(key)[0]].permissions[:1] or OPERATE

@@ -66,7 +66,6 @@ class Governance(Part):
             record.reason = request.reason or record.reason
             if request.HasField("autonomy"):
                 record.autonomy.CopyFrom(request.autonomy)
-                record.autonomy.binds = True
             if request.HasField("sync"):
                 record.sync.CopyFrom(request.sync)
                 record.sync.overrides_settings = True

@@ -167,8 +167,7 @@ def _declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     child.spec.MergeFrom(request.spec)
     controller = check_id(request.controller or child.controller, "controller")
     if request.HasField("autonomy"):
-        child = replace(child, autonomy=copy.copy(request.autonomy))
-        child.autonomy.binds = True
+        child = replace(child, autonomy=request.autonomy)
     if request.HasField("sync"):
         sync = copy.copy(request.sync)
         sync.overrides_settings = False  # Output only.

@@ -91,7 +91,6 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             f"domains/{domain}",
             decide,
             lambda facts, reply: reply.MergeFrom(outcome),
-            permissions=self.permissions,
         )
 
     async def list_endorsement_keys(self, request: Any, caller: Caller) -> Any:

@@ -30,7 +30,6 @@ from controller.replica.directory import ReplicaDirectory
 from controller.replica.node_rules import (
     NEW_ID,
     OPERATE,
-    Permissions,
     check_autonomy,
     check_not_retired,
 )
@@ -72,7 +71,8 @@ class _IssuerMethods(ResourceMethods[M]):
         domain: str,
         subject: str,
         decide: Callable[[WriteContext], None],
-        permissions: Permissions | None = None,
+        *,
+        needs_authority: bool = True,
     ) -> Any:
         """Makes a write where the certificate authority is. Raises `AuthorityNotHeld`."""
 
@@ -83,8 +83,10 @@ class _IssuerMethods(ResourceMethods[M]):
             decide(context)
 
         if self._issuer is not None and domain == self._own_domain:
-            permissions = ()
-        return await super().write(request, caller, domain, subject, decide_at_issuer, permissions)
+            needs_authority = False
+        return await super().write(
+            request, caller, domain, subject, decide_at_issuer, needs_authority=needs_authority
+        )
 
     def _not_held(self, domain: str) -> AuthorityNotHeld:
         record = self._state.authority.record_of(domain)

@@ -159,7 +159,14 @@ class MoveMethods(Part):
 
         resource = f"domains/{move.source}"
         return await write(
-            self._replica, request, caller, move.ancestor, resource, decide, show, permissions=()
+            self._replica,
+            request,
+            caller,
+            move.ancestor,
+            resource,
+            decide,
+            show,
+            needs_authority=False,
         )
 
     def _has_effect(self, move: DomainMove) -> bool:

@@ -8,8 +8,9 @@ from itertools import islice
 from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
 from controller.fleet.command.messages import delivery_key, state_at
 from controller.fleet.facts import Facts, exists, some_of
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.rollout.history import attempts_of, in_progress
+from controller.fleet.rollout.history import in_progress
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (
@@ -131,6 +132,6 @@ def _updating(state: State, domain: str) -> Iterator[str]:
     )
     facts = Scan(state)
     for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
-        attempt = in_progress(attempts_of(facts, domain, subject).attempts)
+        attempt = in_progress(attempts_in(facts, domain, subject).attempts)
         if attempt is not None and lives_in(facts, domain, subject):
             yield "/".join(islice(attempt.rollout.split("/"), 1, None, 2))

@@ -21,7 +21,7 @@ from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
-from federation.events.aspects import COMMAND, DOMAIN_MOVE, RETIREMENT, ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import COMMAND, DOMAIN_MOVE, NODE_ATTEMPTS, RETIREMENT, ROLLOUT
 from federation.events.identifiers import controller_id_of
 from federation.state.moves import known_moves, reply_to
 from federation.state.state import Applied
@@ -40,7 +40,7 @@ from souverix.trust.keys import new_tls_key
 RETRY_S = 2.0
 
 #: The aspects that begin work which a move would lose.
-_WORK = (COMMAND, ROLLOUT, ROLLOUT_ATTEMPT)
+_WORK = (COMMAND, ROLLOUT, NODE_ATTEMPTS)
 
 #: Drafts an answer.
 Answer = Callable[[Proposal], None]
@@ -117,7 +117,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         credentials = self.replica.credentials
         tls = await self._tls_of_successor(move, credentials.current) if credentials else None
         try:
-            async with Dialer(CHANNEL_OPTIONS, proxy_first=True) as dialer:
+            async with Dialer(CHANNEL_OPTIONS) as dialer:
                 await (await dialer.open(move.offer.addresses, tls)).close()
         except Unreachable as error:
             raise WrongState(f"it cannot reach {move.offer.controller}: {error}") from error

@@ -1,6 +1,6 @@
 """Batches of node writes. Each item succeeds or fails separately.
 
-Items of one domain that need the same permissions are decided in one submission. So a batch of 500 items costs one
+Items of one domain are decided in one submission. So a batch of 500 items costs one
 commit, one signed checkpoint per stream and one audit event. Items of a domain with another master-of-record are
 forwarded together.
 
@@ -23,7 +23,6 @@ from controller.errors.status import status_of
 from controller.features.nodes.writes import NodeWrite, creation_of, update_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.node import node_etag
-from controller.replica.node_rules import Permissions
 from controller.replica.retrying_commits import submissions
 from controller.replica.writes import (
     WriteContext,
@@ -92,7 +91,7 @@ class NodeBatches(Part):
                 "items", f"holds {len(request.items)} items; a batch has 1 to {MAX_ITEMS}"
             )
         reply = response_to(request)
-        groups: dict[tuple[str, Permissions], list[_Item]] = {}
+        groups: dict[str, list[_Item]] = {}
         refusals: _Refusals = []
         first_of: dict[str, int] = {}
         for number, message in enumerate(request.items):
@@ -111,7 +110,7 @@ class NodeBatches(Part):
                     "batch",
                     field=f"items[{number}]",
                 )
-            groups.setdefault((change.domain, change.permissions), []).append(_Item(change, result))
+            groups.setdefault(change.domain, []).append(_Item(change, result))
         parts = [
             part
             for group in groups.values()
@@ -129,7 +128,7 @@ class NodeBatches(Part):
         self, batch: Any, caller: Caller, items: list[_Item], refusals: _Refusals
     ) -> None:
         """Writes items of one domain, fills their results, and adds to `refusals`."""
-        domain, permissions = items[0].change.domain, items[0].change.permissions
+        domain = items[0].change.domain
         request = batch
         if len(items) < len(batch.items):
             request = type(batch)(
@@ -187,7 +186,6 @@ class NodeBatches(Part):
                 else f"domains/{domain}/nodes ({len(items)} items)",
                 decide,
                 show,
-                permissions=permissions,
             )
         except (FederationError, ServiceError, ForwardedStatus) as error:
             for change, result in items:

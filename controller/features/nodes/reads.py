@@ -23,7 +23,6 @@ from controller.fleet.resource import POLICY
 from controller.fleet.rollout.history import shown_attempts
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.hardware import check_hardware
-from controller.fleet.supply.releases import why_agent_cannot
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import fill_trust, trust_with
 from controller.fleet.twin.change_rules import check_change_allowed
@@ -203,14 +202,11 @@ def whole_node(
     for declared, version in versions_in(effective.desired).items():
         component = declared.component or main_component(node.spec, node.actual_state)
         release = resolved_release(supply_policy, node.domain, subject, component, version)
-        reason = release and (
-            release.refusal or why_agent_cannot(facts, node.domain, subject, release)
-        )
-        if reason:
+        if release is not None and release.refusal:
             node.effective_desired_state.held_back.add(
                 version=version,
                 declared_by=effective.decided_by[str(declared)],
-                reason=reason,
+                reason=release.refusal,
                 component=declared.component,
             )
     fill_artifacts(node, supply_policy)

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.rollout.history import attempts_of, in_progress
+from controller.fleet.layers.attempts import attempts_in
+from controller.fleet.rollout.history import in_progress
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -22,9 +23,6 @@ from controller.fleet.twin.fields import (
 )
 from controller.fleet.twin.node import NodeAt, fill_node, find_node, node_etag
 from controller.replica.node_rules import (
-    OPERATE,
-    POLICIES,
-    Permissions,
     check_etag,
     check_not_retired,
     declare_desired,
@@ -32,8 +30,6 @@ from controller.replica.node_rules import (
     draft_node,
     freshness_of,
     node_in,
-    permissions_to_change,
-    permissions_to_declare,
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -60,7 +56,6 @@ class NodeWrite(NamedTuple):
     subject: str
     #: The domain whose master-of-record decides.
     domain: str
-    permissions: Permissions
     #: The request as it can be forwarded.
     request: Any
     decide: Callable[[WriteContext], None]
@@ -160,7 +155,7 @@ class NodeWrites(Part):
             waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
             context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
-        change = change_of(self._replica, request, caller, decide, POLICIES)
+        change = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
 
     async def revoke_drift_waiver(
@@ -179,7 +174,7 @@ class NodeWrites(Part):
             )
             context.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
-        change = change_of(self._replica, request, caller, decide, POLICIES)
+        change = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
 
 
@@ -195,11 +190,10 @@ def creation_of(
     new_id = f"n-{generated_id(caller, request_id, GENERATED_ID_DIGITS, number)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
-    desired, permissions = None, OPERATE
+    desired = None
     if request.HasField("desired_state"):
         desired = request.desired_state
         accept_desired_state(desired)
-        permissions = (*permissions, *permissions_to_declare(desired))
     subject = f"nodes/{node_id}"
     check_not_retired(replica.state, subject, domain)
     # If the request is forwarded, the other controller must create the same node.
@@ -209,17 +203,14 @@ def creation_of(
         check_domain(context.proposal, domain)
         draft_node(context, domain, subject, request.spec, desired)
 
-    return NodeWrite(subject, domain, permissions, request, decide)
+    return NodeWrite(subject, domain, request, decide)
 
 
 def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller) -> NodeWrite:
     """Returns the update of a node. Raises `InvalidWrite`, `NotFound`."""
     node, desired = request.node, request.node.desired_state
-    permissions: Permissions = ()
     masks = masks_below(request, node, "spec", "desired_state")
     spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
-    if spec_mask is not None:
-        permissions = OPERATE
     if desired_mask is not None:
         if "config_hash" in desired_mask.paths:
             raise InvalidField(
@@ -227,7 +218,6 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
                 "names 'desired_state.config_hash', which the controller computes from the configuration",
             )
         accept_desired_state(desired)
-        permissions = (*permissions, *permissions_to_change(desired, desired_mask))
 
     def decide(context: WriteContext, node_at: NodeAt) -> None:
         domain, subject = node_at.home.domain, node_at.subject
@@ -239,7 +229,7 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
         if desired_mask is not None:
             declare_desired(context, domain, subject, desired, desired_mask)
 
-    return change_of(replica, request, caller, decide, permissions)
+    return change_of(replica, request, caller, decide)
 
 
 def change_of(
@@ -247,7 +237,6 @@ def change_of(
     request: Any,
     caller: Caller,
     decide: Callable[[WriteContext, NodeAt], None],
-    permissions: Permissions = OPERATE,
 ) -> NodeWrite:
     """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
     resource = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
@@ -266,7 +255,7 @@ def change_of(
             check_etag(resource.etag, node_etag(context.proposal, domain, subject), subject)
         decide(context, node_at)
 
-    return NodeWrite(subject, domain, permissions, request, check_and_decide)
+    return NodeWrite(subject, domain, request, check_and_decide)
 
 
 async def write_node(
@@ -297,7 +286,6 @@ async def write_node(
         change.subject,
         change.decide,
         show,
-        permissions=change.permissions,
     )
 
 
@@ -305,7 +293,7 @@ def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
     `WrongState`.
     """
-    attempt = in_progress(attempts_of(facts, node_at.home.domain, node_at.subject).attempts)
+    attempt = in_progress(attempts_in(facts, node_at.home.domain, node_at.subject).attempts)
     if attempt is not None:
         raise WrongState(
             f"{attempt.rollout} updates {node_at.subject}: move it when the update has ended",

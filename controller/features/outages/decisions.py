@@ -138,7 +138,5 @@ class Decisions:
 
 
 def _has_written(record: audit_pb2.AuditRecord) -> bool:
-    """Tells decisions from reads, refusals and observations. Entries of earlier releases name no changes and no way."""
-    if not record.way:
-        return record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+    """Tells decisions from reads, refusals and observations."""
     return bool(record.changes) and record.way != audit_pb2.AUDIT_WAY_CONFLICT

@@ -219,11 +219,9 @@ class BundleMethods(Part):
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomChoice
     ) -> list[str]:
         """Returns the digests of the packs of advisories for a peer. Raises `PayloadError`, `OSError`."""
-        feeds, known = self._links.feeds.bundled, self.ledger.peer(peer.controller)
+        feeds = self._links.feeds.bundled
         if feeds is None or peer.is_parent or ALL in request.without_payloads:
             return []
-        if known is not None and known.HasField("import_time") and not known.takes_feeds:
-            return []  # An earlier release would keep each pack for ever.
         packs = await feeds.packs_for(
             peer.controller, peer.domain, sboms.included, full=request.full
         )

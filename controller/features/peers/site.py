@@ -33,8 +33,7 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
         set_time(site.unreachable_since_time, since_ms)
         site.between_syncs = freshness.is_between_syncs(record.parent)
         site.autonomy.CopyFrom(record.autonomy)
-        is_master = record.master_of_record == record.controller
-        if not is_bound(replica) if record.autonomy.binds else is_master:
+        if not is_bound(replica):
             for permission in Permission:
                 setattr(site.autonomy, permission.value, True)
     return site

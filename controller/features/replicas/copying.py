@@ -78,8 +78,6 @@ class Copying:
     async def run(self) -> None:
         """Follows the replicas in the directory, until cancelled."""
         await self._replica.replayed()
-        # Content that is here before would be given to every domain that names it.
-        await self._blobs.owners.complete.wait()
         following: dict[tuple[str, str, int], asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._complete_archive())

@@ -141,7 +141,7 @@ async def _continues(target: EtcdLog, head: Head) -> bool:
 
 
 def _put_away(data_dir: Path, moved: MovedLog) -> None:
-    """Lets the witness follow the log, and renames the old store, so that an earlier release does not find it."""
+    """Lets the witness follow the log, and renames the old store, so that it is never opened again."""
     file = witness_in(data_dir)
     witness = file.load()
     if witness is None or witness.identity == moved.source_identity:

@@ -30,7 +30,6 @@ from controller.fleet.rollout.demands import (
     declaration_of,
     levels_for,
 )
-from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.rollout.laying import Laying
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.supply.admitted_content import parts_of
@@ -176,9 +175,7 @@ class ContentAhead:
         if spec.undoes:
             undone = declaration_of(self._state, *spec.undoes.split("/", 2)[1:])
             goes_on = exists(self._state, rollout.owner, rollout.subject)
-            return (
-                goes_on and not is_aborted(self._state, rollout) and changes_software(undone.spec)
-            )
+            return goes_on and not rollout.is_aborted and changes_software(undone.spec)
         along = policies_along(self._state, domain) if spec.target.policy else ()
         levels: list[Level] = [
             spec.target,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import command_facts, delivery_to
 from controller.fleet.facts import Facts, set_time
-from controller.fleet.layers.attempts import Attempt, belongs_to
+from controller.fleet.layers.attempts import Attempt, attempts_in, belongs_to
 from controller.fleet.rollout.attempts import (
     IN_PROGRESS,
     TRANSITIONS,
@@ -27,9 +27,9 @@ from controller.fleet.rollout.evidence import (
     observe_visits,
     reported_reason,
 )
-from controller.fleet.rollout.history import attempts_of, place_of, spec_of
+from controller.fleet.rollout.history import place_of, spec_of
 from controller.fleet.rollout.orders import strictest_order
-from controller.fleet.rollout.wanted import Wanted, is_declared, keeps_values, report_of, wanted_of
+from controller.fleet.rollout.wanted import Wanted, keeps_values, report_of, wanted_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts, may_have_files
 from controller.fleet.supply.installed import has_other_content
@@ -58,7 +58,7 @@ def follow(
     """Returns the attempts of a node after at most one transition of each, and whether they differ from the recorded
     ones. `was_just_heard` tells whether a linked node has given a sign of life now.
     """
-    record = attempts_of(facts, domain, subject)
+    record = attempts_in(facts, domain, subject)
     if not record.attempts:
         return record, False
     node = _Node(facts, domain, subject, record, now_ms)
@@ -120,8 +120,6 @@ class _Node:
             attempt.ClearField("reason")
         if transition.to is State.FAILED:
             attempt.ClearField("layer")
-            if attempt.is_pinned and attempt.HasField("before"):
-                attempt.layer.CopyFrom(attempt.before)
             attempt.ClearField("before")
 
     def observe_open(
@@ -172,8 +170,6 @@ class _Node:
         elif not self._has_target(attempt):
             if attempt.state == State.SUPERSEDED.value or not self._is_inspected(attempt):
                 return None
-            if attempt.is_pinned:
-                return Observation.OVERRULED
             effective = self._effective()
             wanted, policy = wanted_of(effective, attempt, self._report)
             if not (wanted or policy):
@@ -186,7 +182,7 @@ class _Node:
             if not self._report.has(wanted, policy):
                 return None if self._is_disturbed(later) else Observation.TARGET_LOST
             self._note(attempt, wanted, policy)
-        if self._is_disturbed(later) or attempt.is_pinned or not self._is_inspected(attempt):
+        if self._is_disturbed(later) or not self._is_inspected(attempt):
             return None
         components = (self._report.component(each.name) for each in attempt.wanted)
         healths = [each.health for each in components if each and each.health in HEALTHS]
@@ -234,8 +230,6 @@ class _Node:
 
     def _refresh(self, attempt: Attempt) -> bool:
         """Notes what the attempt wants by the present declarations. Returns False if that is nothing."""
-        if attempt.is_pinned:
-            return is_declared(self._effective(), attempt)
         return self._note(attempt, *wanted_of(self._effective(), attempt, self._report))
 
     def _note(self, attempt: Attempt, wanted: Wanted, policy: str) -> bool:

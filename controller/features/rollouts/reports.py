@@ -22,12 +22,13 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.messages import delivery_to
 from controller.fleet.facts import exists
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.layers.modes import with_target_mode
 from controller.fleet.rollout.attempts import UNAVAILABLE, Observation
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.edits import order_after_edit
 from controller.fleet.rollout.evidence import reported_reason
-from controller.fleet.rollout.history import attempts_of, in_progress, last_of
+from controller.fleet.rollout.history import in_progress, last_of
 from controller.fleet.rollout.overlap import later_than, rollouts_reaching
 from controller.fleet.rollout.wanted import report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -230,7 +231,7 @@ class RolloutReports(Part):
             reasons = desired.check_change(node.domain, node.node, now_ms).reasons
         if not self._state.siblings(Key(node.domain, f"nodes/{node.node}", ACTUAL_STATE)):
             reasons = (*reasons, "it has not reported what it runs")
-        attempts = attempts_of(self._state, node.domain, f"nodes/{node.node}").attempts
+        attempts = attempts_in(self._state, node.domain, f"nodes/{node.node}").attempts
         if (last := last_of(attempts, rollout)) is not None and int(last.state) in UNAVAILABLE:
             held = "it keeps its slot from an earlier attempt, and gets another only if it matches the filter"
             reasons = (*reasons, held)
@@ -245,7 +246,7 @@ class RolloutReports(Part):
     def _reason(self, rollout: Declaration, node: rollout_pb2.RolloutNode) -> str:
         """Returns what is known of a node that has begun, or will not."""
         subject = f"nodes/{node.node}"
-        attempts = attempts_of(self._state, node.domain, subject).attempts
+        attempts = attempts_in(self._state, node.domain, subject).attempts
         attempt = last_of(attempts, rollout)
         if attempt is None or attempt.target != rollout.target:
             return "a later rollout is for this node"

@@ -158,9 +158,7 @@ def as_counted(
     record: facts_pb2.RolloutRun, rollout: Declaration, *, is_cut_off: bool
 ) -> facts_pb2.RolloutRun:
     """Returns the record of a domain below as it counts now."""
-    # A controller of an earlier release follows the order, but knows no rounds and tries nothing again.
-    order = rollout.order
-    will_retry = record.round < order.retry_round and record.followed_order < order.number
+    will_retry = record.round < rollout.order.retry_round
     for wave in record.waves:
         if will_retry:
             wave.ready += wave.failed + wave.stuck

@@ -38,9 +38,7 @@ def why_unsafe(rollout: Declaration, waves: Sequence[Counts], *, is_whole: bool 
         found = (
             f"{name_of(wave, number)}: the update of {failed} of {counted(begun, 'node')} failed"
         )
-        is_canary = (
-            number == 0 and rollout.order.first_rank and not wave.HasField("max_failed_percent")
-        )
+        is_canary = number == 0 and not wave.HasField("max_failed_percent")
         if (wave.HasField("max_failed") or is_canary) and failed > wave.max_failed:
             return f"{found}, and {wave.max_failed or 'none'} may; {_WAYS_ON}"
         has_share = is_whole and wave.HasField("max_failed_percent")

@@ -217,7 +217,14 @@ class RotationService(Part):
 
         resource = f"domains/{domain}"
         return await write(
-            self._replica, request, caller, parent or domain, resource, decide, show, permissions=()
+            self._replica,
+            request,
+            caller,
+            parent or domain,
+            resource,
+            decide,
+            show,
+            needs_authority=False,
         )
 
     def _known(self, domain: str) -> str:

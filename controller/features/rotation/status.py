@@ -117,7 +117,7 @@ def _parts(
         ):
             yield _bounded(table, domain, progress.stragglers)
         elif is_reachable(domain):
-            reason = "has not reported on this phase yet; one of an earlier release never does"
+            reason = "has not reported on this phase yet"
             yield _one(domain, name, rotation_pb2.STRAGGLER_STATE_WAITING, reason)
         else:
             reason = "cannot be reached; it follows and reports over its link, or by bundles"

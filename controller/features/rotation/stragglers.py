@@ -199,12 +199,6 @@ class StragglerSearch:
         state, node = self._state, subject.removeprefix("nodes/")
         held = chain.held if chain.HasField("held") else None
         reason = demand.lacks(chain.issuer_key, held)
-        if (
-            not chain.issuer_key
-            and demand.outgoing_keys
-            and demand.trust.fact.domain == self._domain
-        ):
-            reason = reason or "has not connected since the upgrade, so its authority is unknown"
         if not reason:
             return None
         home = home_of(state, subject)
@@ -223,12 +217,7 @@ class StragglerSearch:
     ) -> tuple[StragglerState, str]:
         rotation, is_linked = demand.trust.rotation, self._links.get(node) is not None
         if not chain.HasField("held"):
-            if is_linked and not rotation.replaces_root:
-                return (
-                    WAITING,
-                    "its agent is of an earlier release, and renews only when that is due",
-                )
-            return MANUAL, "its agent is of an earlier release, and cannot follow: upgrade it"
+            return MANUAL, "its agent does not manage its certificate: replace the files by hand"
         if demand.is_theft and rotation.replaces_root:
             return MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` there"
         if self._issuer is None and not rotation.replaces_root:

@@ -21,7 +21,7 @@ from souverix.v1 import artifact_pb2, payload_pb2
 def install(host: Host) -> None:
     """Serves artifacts and payloads, verifies artifacts, and indexes SBOMs."""
     replica, blobs = host.replica, host.blobs
-    host.before_serving(ContentOwners(replica, blobs, host.payloads.store).start)
+    host.before_serving(ContentOwners(replica, blobs).start)
     images = ImageChains(replica, host.payloads, host.payload_rights)
     verifier = ArtifactVerifier(replica, blobs, images)
     host.run_on_master(verifier)

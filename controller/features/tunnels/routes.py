@@ -96,8 +96,6 @@ class Routes:
                 f"{self._own.id} has no standing link to {child}, on the way to {node}: it is cut off, syncs "
                 f"only at times, or is air-gapped; ask {child} itself"
             )
-        if not driver.session.peer_hello.takes_tunnels:
-            raise _earlier(f"the controller {child}")
         return NextHop(f"controller:{child}", driver.session.peer_domain)
 
     def _to_node(self, request: TunnelRequest) -> NextHop:
@@ -107,7 +105,9 @@ class Routes:
         if link.connect_interval_s:
             raise TunnelError(f"{node} connects to {self._own.id} only at intervals")
         if not link.takes_tunnels:
-            raise _earlier(f"the agent of {node}")
+            raise TunnelError(
+                f"the agent of {node} does not accept tunnels", StatusCode.FAILED_PRECONDITION
+            )
         if request.HasField("port") and is_isolated(self._state, request.domain, node):
             message = f"{node} is quarantined or otherwise isolated at {self._own.id}: only its logs can be read"
             raise TunnelError(message, StatusCode.FAILED_PRECONDITION)
@@ -115,12 +115,4 @@ class Routes:
         principal, issued_by = (owner.principal, owner.domain) if owner else (f"node:{node}", "")
         if not link.relay:
             return NextHop(principal, issued_by, link)
-        relay = self._host.relay_links.streams.get(link.relay)
-        if relay is not None and not relay.takes_tunnels:
-            raise _earlier(f"the relay {link.relay}")
         return NextHop(f"relay:{link.relay}", issued_by, link)
-
-
-def _earlier(hop: str) -> TunnelError:
-    message = f"{hop} takes no tunnels: upgrade it, if it is of an earlier release"
-    return TunnelError(message, StatusCode.FAILED_PRECONDITION)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Final
+from typing import Final
 
-from souverix.settings.declaration import at_least
 from souverix.v1 import attention_pb2
 
 #: The kinds as users write them, such as "node-drift", by their number in the protocol.
@@ -41,7 +40,7 @@ AGE_CAP = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits above which something becomes an item."""
+    """The limits above which something becomes an item. The comments of `AttentionKind` in the API quote them."""
 
     #: How long a node may be RETURNING or REPLAYING. The replay of a minute's backlog of a busy node takes seconds.
     return_stuck_after_s: float = 900.0
@@ -55,18 +54,18 @@ class Limits:
     #: lifetimes, the last sixth.
     certificate_notice_s: float = 30 * 86_400.0
     #: A link is flapping after this many changes within `flap_window_s`: three times down and up in half an hour.
-    flaps: Annotated[int, at_least(1)] = 6
+    flaps: int = 6
     #: See `flaps`.
     flap_window_s: float = 1800.0
     #: Reports that wait at a connected node: three days, with one report every five minutes.
-    node_backlog: Annotated[int, at_least(1)] = 1000
+    node_backlog: int = 1000
     #: How far a node's clock may be ahead of its controller's. A slow report does not explain more.
     node_clock_ahead_s: float = 120.0
     #: How old a report may be by the node's clock. Allows for the longest outage, but not for a clock that started at
     #: 1970.
     node_clock_behind_s: float = 366 * 86_400.0
     #: Events that a connected controller has not acknowledged. This is more than a session normally replays.
-    controller_backlog: Annotated[int, at_least(1)] = 10_000
+    controller_backlog: int = 10_000
     #: Age of the oldest such event.
     controller_behind_s: float = 900.0
     #: How far a controller's clock may differ. A remote timestamp advances a controller's clock by no more than this.

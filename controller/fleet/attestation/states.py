@@ -46,9 +46,7 @@ TRANSITIONS: Final[Transitions[Integrity, Evidence]] = {
         )
         for state in (_I.NEVER_ATTESTED, _I.VERIFIED, _I.EXPIRED, _I.UNKNOWN)
     },
-    (_I.NEVER_ATTESTED, _E.SILENT): Transition(
-        _I.UNKNOWN, "its agent is too old to attest, or does not want to"
-    ),
+    (_I.NEVER_ATTESTED, _E.SILENT): Transition(_I.UNKNOWN, "its agent does not attest"),
     (_I.VERIFIED, _E.AGED): Transition(_I.EXPIRED, "what was true then may have changed since"),
 }
 

@@ -36,7 +36,6 @@ from controller.fleet.command.inputs import (
 )
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.window import CommandKey, Window
-from federation.sync.backoff import Backoff
 
 #: Most commands that are sent to one node and not answered yet. This is below the agent's own queue limit, so that the
 #: agent does not refuse commands, and enough to use a satellite link fully.
@@ -45,9 +44,6 @@ MAX_IN_FLIGHT_PER_NODE = 32
 #: Turns and effects after which a tick ends. Their commit is short, so a new command and other writes soon get theirs.
 MAX_WORK_PER_TICK = 256
 
-#: Time until an at-least-once command is repeated over the same link, for an agent that drops what it cannot record.
-#: It is longer than a busy controller or a thin link delays an answer, and shorter than a command's default lifetime.
-RESEND_BACKOFF = Backoff(initial_ms=240_000, maximum_ms=3_600_000)
 
 #: Shortest time between sendings over a link that reconnects often.
 RESEND_AFTER_RELINK_MS = 2_000
@@ -306,7 +302,7 @@ class Deliverer:
             if tracked.cancel_requested:
                 yield from self._send_cancel(tracked, link)
             elif link is not None and tracked.link_id == link.link_id:
-                yield from self._repeat(tracked, link, now_ms)
+                continue  # Neither the link nor the agent drops a command.
             elif link is None or free_slots <= 0:
                 yield from self._note_waiting(tracked, link, now_ms)
             elif self._is_too_soon(tracked, now_ms):
@@ -320,15 +316,6 @@ class Deliverer:
         if was_sent and link is not None and tracked.cancel_link_id != link.link_id:
             tracked.cancel_link_id = link.link_id
             yield SendCancel(tracked.delivery.target)
-
-    def _repeat(self, tracked: _Open, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
-        """Sends a command over the same link again, if the agent may have dropped it. The link loses nothing."""
-        if link.keeps_commands or tracked.command.semantics is Semantics.AT_MOST_ONCE:
-            return
-        if now_ms >= _repeat_ms(tracked.delivery):
-            yield from self._send(tracked, link, now_ms)
-        else:
-            self._set_due(tracked, _repeat_ms(tracked.delivery))
 
     def _note_waiting(
         self, tracked: _Open, link: LinkOpened | None, now_ms: int
@@ -378,8 +365,6 @@ class Deliverer:
             yield from self._transition(tracked, trigger, now_ms)
             tracked.link_id = link.link_id
             self._window.take(target, now_ms)
-            if may_repeat and not link.keeps_commands:
-                self._set_due(tracked, _repeat_ms(tracked.delivery))
             yield SendCommand(target, link.link_id, command, tracked.delivery.attempts)
 
     def _is_blocked(self, tracked: _Open) -> bool:
@@ -444,8 +429,3 @@ class Deliverer:
             ]
             heapq.heapify(self._timers)
         heapq.heappush(self._timers, (due_ms, target))
-
-
-def _repeat_ms(delivery: Delivery) -> int:
-    """Returns when a command is repeated over the same link. It has no jitter: the window spreads the nodes."""
-    return delivery.update_ms + RESEND_BACKOFF.delay_ms(delivery.attempts - 1, 0.0)

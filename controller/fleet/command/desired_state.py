@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from controller.fleet.attestation.baseline import CONFIGURATION, configuration_value
 from controller.fleet.facts import Facts
-from controller.fleet.layers.attempts import Attempt, id_of
+from controller.fleet.layers.attempts import Attempt, attempts_in, id_of
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import limits_of
 from controller.fleet.rollout.demands import emergency_of
-from controller.fleet.rollout.history import attempts_of, delivering, spec_of
+from controller.fleet.rollout.history import delivering, spec_of
 from controller.fleet.rollout.undoing import is_downgrade
 from controller.fleet.rollout.wanted import report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -101,26 +101,6 @@ class DesiredStates:
         else:
             return action
         return command_pb2.Action(apply_config=apply) if apply.ByteSize() else action
-
-    def for_earlier_agent(
-        self, domain: str, node: str, apply: command_pb2.ApplyConfig
-    ) -> command_pb2.ApplyConfig:
-        """Returns what an agent that takes no releases is sent. It keeps a version that it cannot be given as one file.
-
-        The configuration goes with the version, unless the node runs that already.
-        """
-        subject = f"nodes/{node}"
-        report = ACTUAL_STATE.read(self._facts, domain, subject) or node_pb2.ActualState()
-        running = {component.name: component.version for component in report.components}
-        plain = command_pb2.ApplyConfig()
-        plain.CopyFrom(apply)
-        for name, part in parts_of(plain, component_type_of(self._facts, domain, subject)):
-            if part.release.refusal or part.release.content.image_id:
-                if name and running.get(name) != part.target_version:
-                    part.ClearField("document")
-                part.target_version = part.payload_digest = ""
-            part.ClearField("release")
-        return plain
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns the state that a node should maintain without a command.
@@ -236,7 +216,7 @@ class DesiredStates:
         return self._apply(domain, subject, self._effective(domain, subject), attempt)
 
     def _attempt(self, domain: str, subject: str) -> Attempt | None:
-        return delivering(attempts_of(self._facts, domain, subject).attempts)
+        return delivering(attempts_in(self._facts, domain, subject).attempts)
 
     def _check_change(
         self,

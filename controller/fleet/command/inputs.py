@@ -46,7 +46,6 @@ class LinkOpened:
     node: str
     domain: str
     link_id: bytes
-    keeps_commands: bool
     held_commands: frozenset[str] = frozenset()
 
 

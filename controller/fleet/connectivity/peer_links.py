@@ -27,7 +27,7 @@ RECORDS_PER_S = 1 / 30
 
 class PeerLinkState(enum.IntEnum):
     """The state of a link. The numbers are those of the protocol (`souverix.internal.v1.PeerLinkState`). SCHEDULED is
-    recorded as DOWN with the time of the next sync, because earlier releases take any other state for UP.
+    recorded as DOWN with the time of the next sync.
     """
 
     UP = 1

@@ -40,7 +40,7 @@ def belongs_to(attempt: Attempt, rollout: str, first_rank: int) -> bool:
 
 
 def attempts_in(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttempts:
-    """Returns the attempts that this release has recorded for a node ("nodes/{id}"). The caller may change them.
+    """Returns the attempts of a node ("nodes/{id}"). The caller may change them.
 
     Concurrent records are joined: a domain can begin an attempt before it hears that the node has moved.
     """

@@ -13,16 +13,14 @@ L = TypeVar("L", node_pb2.DesiredState, policy_pb2.PolicySpec)
 def with_mode(new: L, old: L) -> L:
     """Returns a declaration as it is stored in place of `old`, which is empty for a creation. It changes neither.
 
-    A first configuration merges. Later ones keep the mode, so those of earlier releases go on replacing. The
-    mode goes with the last configuration.
+    A first configuration merges. Later ones keep the mode. The mode goes with the last configuration.
     """
     mode = new.configuration_mode
     if not _configures(new):
         if mode and mode == old.configuration_mode and _configures(old):
             mode = node_pb2.CONFIGURATION_MODE_UNSPECIFIED
     elif not mode:
-        is_first = not (old.configuration_mode or _configures(old))
-        mode = node_pb2.CONFIGURATION_MODE_MERGE if is_first else old.configuration_mode
+        mode = old.configuration_mode or node_pb2.CONFIGURATION_MODE_MERGE
     if mode != new.configuration_mode:
         new = copy.deepcopy(new)
         new.configuration_mode = mode

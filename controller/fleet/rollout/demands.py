@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts, authority_in, resource_name
 from controller.fleet.rollout.contents import why_changed, why_missing
-from controller.fleet.rollout.orders import declared, revision_of, strictest_order
+from controller.fleet.rollout.orders import declared, strictest_order
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
@@ -33,7 +33,12 @@ class Declaration(NamedTuple):
     @property
     def revision(self) -> facts_pb2.RolloutRevision:
         """The revision of its spec, with authors and approval."""
-        return revision_of(self.spec, self.order)
+        return self.order.revision
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the rollout is aborted. No order can follow an abort."""
+        return self.order.action == rollout_pb2.ROLLOUT_ACTION_ABORT
 
     @property
     def name(self) -> str:
@@ -70,7 +75,7 @@ def missing_approval(facts: Facts, rollout: Declaration, domain: str) -> str:
         return ""
     if changes_software(rollout.spec) and (demanding := approval_domain_of(facts, domain)):
         return f"another person must approve it, as domains/{demanding} demands"
-    if rollout.spec.needs_approval and not _began_in_earlier_release(facts, rollout):
+    if rollout.spec.needs_approval:
         return "another person must approve it"
     return ""
 
@@ -123,15 +128,3 @@ def emergency_of(facts: Facts, name: str, domain: str) -> list[Level] | None:
     if missing_approval(facts, rollout, domain):
         return None
     return freezes_above(facts, domain, rollout.revision.override_domain)
-
-
-def _began_in_earlier_release(facts: Facts, rollout: Declaration) -> bool:
-    """Earlier releases did not stop a rollout that got `needs_approval` after its start. An upgrade does not either."""
-    if rollout.order.HasField("revision"):
-        return False
-    run = ROLLOUT_RUN.read(facts, rollout.owner, rollout.subject)
-    return (
-        run is not None
-        and run.target == declared(rollout.spec, rollout.order)
-        and run.state != rollout_pb2.ROLLOUT_STATE_WAITING
-    )

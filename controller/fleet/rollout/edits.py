@@ -9,18 +9,8 @@ from controller.fleet.rollout.demands import Declaration, declaration_of, why_ou
 from controller.fleet.rollout.orders import approved, next_revision, target_of
 from controller.fleet.twin.effective import policies_along
 from federation.errors import WrongState
-from federation.events.aspects import ROLLOUT_RUN
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
-
-
-def is_aborted(facts: Facts, rollout: Declaration) -> bool:
-    """Tells whether a rollout is aborted. Earlier releases let a later order follow that of the abort."""
-    if rollout.order.action == rollout_pb2.ROLLOUT_ACTION_ABORT:
-        return True
-    run = ROLLOUT_RUN.read(facts, rollout.owner, rollout.subject)
-    is_current = run is not None and run.target == rollout.target
-    return is_current and run is not None and run.state == rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
 def why_waiting(facts: Facts, rollout: Declaration) -> str:
@@ -54,7 +44,7 @@ def order_after_edit(
     """
     order = facts_pb2.RolloutOrder(number=before.order.number)
     if not is_new:
-        _check_not_aborted(facts, before)
+        _check_not_aborted(before)
         order.CopyFrom(before.order)
         order.round += 1
     earlier = facts_pb2.RolloutRevision() if is_new else before.revision
@@ -79,7 +69,7 @@ def order_after_action(
 ) -> facts_pb2.RolloutOrder:
     """Returns the order with which a person steers a rollout. Raises `WrongState` if it is aborted."""
     if action != rollout_pb2.ROLLOUT_ACTION_ABORT:
-        _check_not_aborted(facts, rollout)
+        _check_not_aborted(rollout)
     order = facts_pb2.RolloutOrder()
     order.CopyFrom(rollout.order)
     order.revision.CopyFrom(rollout.revision)
@@ -94,8 +84,8 @@ def order_after_action(
     return order
 
 
-def _check_not_aborted(facts: Facts, rollout: Declaration) -> None:
-    if is_aborted(facts, rollout):
+def _check_not_aborted(rollout: Declaration) -> None:
+    if rollout.is_aborted:
         raise WrongState(
             f"{rollout.name} is aborted, and that is final; create another rollout",
             subject=rollout.name,

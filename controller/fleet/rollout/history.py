@@ -1,4 +1,4 @@
-"""The attempts of a node as rollouts read them, with the one that an earlier release may have recorded."""
+"""The attempts of a node as rollouts read them."""
 
 from __future__ import annotations
 
@@ -13,14 +13,12 @@ from controller.fleet.layers.attempts import (
     attempts_in,
     belongs_to,
     owner_of,
-    rank_in,
     rank_of,
 )
 from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE, State
 from controller.fleet.rollout.demands import Declaration
-from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.domain_rules import path_to
-from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import ROLLOUT
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
@@ -31,15 +29,6 @@ OUTLINES_KEPT: Final = 256
 #: The fields of an attempt that its outline has as they are.
 _OUTLINED: Final = ("rollout", "target", "state", "is_wave_by_id", "update_round")
 _outlined: Final = attrgetter(*_OUTLINED)
-
-
-def attempts_of(facts: Facts, domain: str, subject: str) -> facts_pb2.NodeAttempts:
-    """Returns the attempts of a node ("nodes/{id}"). The caller may change them."""
-    record = attempts_in(facts, domain, subject)
-    if record.count:
-        return record
-    earlier = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
-    return record if earlier is None else _converted(earlier)
 
 
 def place_of(attempt: Attempt) -> tuple[str, str]:
@@ -90,7 +79,7 @@ def shown_attempts(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2
     Of a domain that the node has left, they see only those whose layers it has brought along, and no reasons.
     """
     path = path_to(facts, domain)
-    for each in reversed(attempts_of(facts, domain, subject).attempts):
+    for each in reversed(attempts_in(facts, domain, subject).attempts):
         is_near = owner_of(each.rollout) in path
         if is_near or each.HasField("layer"):
             shown = node_pb2.NodeAttempt(
@@ -142,53 +131,3 @@ def has_only_progressed(before: bytes, after: bytes) -> bool:
         ):
             earlier.state = later.state
     return before != after and old == new
-
-
-def _converted(earlier: facts_pb2.RolloutAttempt) -> facts_pb2.NodeAttempts:
-    """Earlier releases kept one attempt, and began no rollout that was older than the last one of its kind."""
-    wanted = earlier.wanted
-    attempt = Attempt(
-        rollout=earlier.rollout,
-        target=earlier.target,
-        wave=earlier.wave,
-        state=earlier.state,
-        reason=earlier.reason,
-        begin_time=earlier.begin_time,
-        update_time=earlier.update_time,
-        known_report_time=earlier.known_report_time,
-        known_health=earlier.known_health,
-        command_id=earlier.command_id,
-        wanted_policy=wanted.policy,
-        has_succeeded=earlier.state == facts_pb2.ROLLOUT_ATTEMPT_STATE_SUCCEEDED,
-        is_pinned=True,
-    )
-    if wanted.target_version or wanted.config_hash:
-        attempt.wanted.add(version=wanted.target_version, config_hash=wanted.config_hash)
-    for name, spec in sorted(wanted.components.items()):
-        digest = configuration_hash(spec.configuration) if spec.HasField("configuration") else ""
-        attempt.wanted.add(name=name, version=spec.target_version, config_hash=digest)
-    if not earlier.command_id and earlier.state != facts_pb2.ROLLOUT_ATTEMPT_STATE_FAILED:
-        attempt.before.CopyFrom(_own_before(earlier))
-    ranks = rank_in(earlier.target), rank_in(earlier.other_target)
-    target_rank, command_rank = reversed(ranks) if earlier.command_id else ranks
-    return facts_pb2.NodeAttempts(
-        attempts=[attempt],
-        count=1,
-        forgotten_target_rank=target_rank,
-        forgotten_command_rank=command_rank,
-    )
-
-
-def _own_before(earlier: facts_pb2.RolloutAttempt) -> facts_pb2.Layer:
-    """Returns what the node itself had declared of the fields that an earlier release has overwritten."""
-    wanted, own = earlier.wanted, earlier.before
-    layer = facts_pb2.Layer(restores=True, clears_policy=bool(wanted.policy and not own.policy))
-    if wanted.policy:
-        layer.state.policy = own.policy
-    if wanted.target_version:
-        layer.state.target_version = own.target_version or earlier.known_version
-    if wanted.HasField("configuration") and own.HasField("configuration"):
-        layer.state.configuration.CopyFrom(own.configuration)
-    for name in set(wanted.components) & set(own.components):
-        layer.state.components[name].CopyFrom(own.components[name])
-    return layer

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from controller.fleet.facts import Facts, set_time, state_of
-from controller.fleet.layers.attempts import Attempt, belongs_to, rank_of
+from controller.fleet.layers.attempts import Attempt, attempts_in, belongs_to, rank_of
 from controller.fleet.rollout.attempts import UNAVAILABLE, UNSUCCESSFUL, Observation, State
 from controller.fleet.rollout.demands import Declaration
-from controller.fleet.rollout.history import attempts_of, in_progress, last_of, undone_by
+from controller.fleet.rollout.history import in_progress, last_of, undone_by
 from controller.fleet.rollout.undoing import (
     is_downgrade,
     layer_before,
@@ -61,7 +61,7 @@ class Laying:
         former domain has sent that command, its attempt is the new one.
         """
         rollout = self._rollout
-        record = attempts_of(self._facts, self._domain, subject)
+        record = attempts_in(self._facts, self._domain, subject)
         report = report_of(self._facts, self._domain, subject)
         earlier, undone = last_of(record.attempts, rollout), undone_by(record.attempts, rollout)
         if in_progress(record.attempts) not in (None, earlier, undone):
@@ -110,7 +110,7 @@ class Laying:
             _skip(attempt, _TOO_LARGE)
         if attempt.state == facts_pb2.ROLLOUT_ATTEMPT_STATE_SKIPPED:
             # The node stays as it is, so nothing is replaced.
-            record = attempts_of(self._facts, self._domain, subject)
+            record = attempts_in(self._facts, self._domain, subject)
             self._forget_oldest(subject, record)
         record.attempts.append(attempt)
         record.count += 1
@@ -122,7 +122,7 @@ class Laying:
         former = placement.moved_from_domain if placement else ""
         if former not in state_of(self._facts).authority.records:
             return None
-        last = last_of(attempts_of(self._facts, former, subject).attempts, self._rollout)
+        last = last_of(attempts_in(self._facts, former, subject).attempts, self._rollout)
         return None if is_due(last, self._rollout) else last
 
     def _lay(
@@ -232,7 +232,7 @@ class Laying:
         releases = ((component, e) for e in left if e != version and not is_downgrade(version, e))
         if reason := why_no_way_back(self._supply_policy, self._domain, releases):
             return reason
-        if spec.allow_downgrade or attempt.layer.restores or not attempt.first_rank:
+        if spec.allow_downgrade or attempt.layer.restores:
             return ""
         # What this rollout has brought is no reason against its next target.
         if is_own and not is_downgrade(_version_in(attempt.before.state, name), version):

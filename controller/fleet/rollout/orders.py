@@ -42,7 +42,7 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
     orders: list[facts_pb2.RolloutOrder] = [write.body() for write in facts.siblings(key)]
     order = facts_pb2.RolloutOrder()
     order.CopyFrom(max(orders, key=lambda each: (each.action, each.number), default=order))
-    revisions = [each.revision for each in orders if each.HasField("revision")]
+    revisions = [each.revision for each in orders]
     spec_write = facts.winner(Key(key.domain, key.subject, ROLLOUT))
     if revisions and spec_write is not None:
         digest = _digest_of(spec_write.body())
@@ -55,7 +55,7 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
     if len(orders) > 1:
         rounds = max(each.round for each in orders), max(each.retry_round for each in orders)
         order.round, order.retry_round = rounds
-        edits = [e for e in orders if e.first_rank and e.revision.digest == order.revision.digest]
+        edits = [e for e in orders if e.revision.digest == order.revision.digest]
         if edits:
             edit = max(edits, key=lambda each: each.target_time.ToMilliseconds())
             order.target_time.CopyFrom(edit.target_time)
@@ -64,19 +64,6 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
             del order.contents[:]
             order.contents.extend(contents)
     return order
-
-
-def revision_of(
-    spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder
-) -> facts_pb2.RolloutRevision:
-    """Returns the revision of a rollout. For an order of an earlier release, it says what that order has recorded."""
-    if order.HasField("revision"):
-        return order.revision
-    return facts_pb2.RolloutRevision(
-        digest=_digest_of(spec),
-        authors=[order.target_principal] if order.target_principal else [],
-        is_approved=order.approved_target == declared(spec, order),
-    )
 
 
 def next_revision(

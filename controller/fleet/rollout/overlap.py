@@ -9,7 +9,6 @@ from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.layers.attempts import owner_of
 from controller.fleet.layers.documents import Keys, is_within, leaves
 from controller.fleet.rollout.demands import Declaration, declaration_of, missing_approval
-from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import declared_in
@@ -32,7 +31,7 @@ def rollouts_reaching(facts: Facts, domain: str) -> list[Declaration]:
             is_final = spec.undoes and not spec.node_filter and owner_of(spec.undoes) != owner
             if is_final or exists(facts, owner, subject):
                 each = declaration_of(facts, owner, subject)
-                has_ended = not is_final and is_aborted(facts, each)
+                has_ended = not is_final and each.is_aborted
                 if not (has_ended or missing_approval(facts, each, domain)):
                     active.append(each)
     return sorted(active, key=lambda each: (each.rank, each.name), reverse=True)

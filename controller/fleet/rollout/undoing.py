@@ -20,7 +20,6 @@ from controller.fleet.twin.effective import (
     GovernedField,
     Step,
     declared_in,
-    effective_state_by,
 )
 from controller.fleet.twin.versions import read_version, version_difference
 from souverix.internal.v1 import facts_pb2
@@ -86,25 +85,13 @@ def with_earlier(before: facts_pb2.Layer, earlier: facts_pb2.Layer) -> None:
 
 
 def layer_undoing(undone: Attempt, effective: EffectiveState) -> facts_pb2.Layer:
-    """Returns the layer that undoes an attempt. `effective` is the node's state without that layer.
-
-    Earlier releases recorded only the node's own declaration. What that lacks, its policies had declared.
-    """
+    """Returns the layer that undoes an attempt. `effective` is the node's state without that layer."""
     layer = facts_pb2.Layer()
     layer.CopyFrom(undone.before)
     for field in declared_in(layer.state):
         if field.name == CONFIGURATION_FIELD:
             patch = field.holder_in(layer.state).configuration
             _spare_others(patch, effective.steps.get(field, ()), undone.rollout)
-    if undone.is_pinned:
-        by_policies = effective_state_by(effective.policies).desired
-        for field in set(declared_in(by_policies)) - set(declared_in(layer.state)):
-            wanted = next((each for each in undone.wanted if each.name == field.component), None)
-            holder = field.holder_in(by_policies)
-            if wanted and wanted.version and field.name == VERSION_FIELD:
-                field.holder_in(layer.state).target_version = holder.target_version
-            elif wanted and wanted.config_hash and field.name == "configuration":
-                field.holder_in(layer.state).configuration.CopyFrom(holder.configuration)
     return layer
 
 

@@ -120,18 +120,6 @@ def keeps_values(effective: EffectiveState, attempt: Attempt, report: Report) ->
     return all(value_at(reported, each) == value_at(desired, each) for each in keys)
 
 
-def is_declared(effective: EffectiveState, attempt: Attempt) -> bool:
-    """Tells whether all that an attempt wants is the desired state. This is for attempts without a layer."""
-    desired = effective.desired
-    for each in attempt.wanted:
-        holder = (
-            desired.components.get(each.name, node_pb2.ComponentSpec()) if each.name else desired
-        )
-        if not fits(each, holder.target_version, configuration_hash(holder.configuration)):
-            return False
-    return attempt.wanted_policy in ("", desired.policy)
-
-
 def _is_in_force(step: Step, value: object) -> bool:
     if isinstance(value, str) or step.value == value:
         return bool(step.value == value)

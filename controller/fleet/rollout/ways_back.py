@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts, exists, resource_name, state_of
-from controller.fleet.rollout.history import attempts_of
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import component_type_of, versions_in
 from federation.events.aspects import ROLLOUT
@@ -43,7 +43,7 @@ def ways_back(
     facts: Facts, domain: str, subject: str, undoable: Mapping[str, str]
 ) -> Iterator[WayBack]:
     """Yields the versions to which undos would lead a node ("nodes/{id}"). `undoable` is from `undoable_in`."""
-    attempts = attempts_of(facts, domain, subject).attempts if undoable else ()
+    attempts = attempts_in(facts, domain, subject).attempts if undoable else ()
     last = {e.rollout: e for e in attempts if e.rollout in undoable and e.HasField("before")}
     for rollout, attempt in last.items():
         for field, version in versions_in(attempt.before.state).items():

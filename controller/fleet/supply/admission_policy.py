@@ -234,7 +234,7 @@ class AdmissionPolicy:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
             self._ranked[key] = sorted(
                 ((self.evaluate(domain, each), each) for each in self.index.artifacts(*key)),
-                # Earlier releases never delivered firmware. So it must not take the place of what they did deliver.
+                # Software goes before firmware that has the same version.
                 key=lambda each: (each[1].kind == firmware, not each[0].is_verified, each[1].name),
             )
         return self._ranked[key]

@@ -17,7 +17,7 @@ def reported_updater(actual: node_pb2.ActualState, name: str) -> str:
 def why_impossible(actual: node_pb2.ActualState, name: str, updater: str) -> str:
     """Returns why a node cannot add or remove a component, for people; empty if nothing is known against it."""
     if not actual.HasField("applications"):
-        return "its agent is too old to add or remove components" if actual.ByteSize() else ""
+        return ""
     if any(each.name == name and not each.is_application for each in actual.components):
         return f"{name} is declared in the node's own settings"
     if updater not in (*REMOVALS, *actual.applications.updaters):
@@ -50,6 +50,4 @@ def compare_updater(
     drift.actual = "" if found == PURGED else found
     drift.obstacle = obstacle or last_reason(component)
     drift.severity = drift_pb2.DRIFT_SEVERITY_HIGH
-    # An earlier agent does not see what a later one has added.
-    is_unseen = drift.desired in REMOVALS and not actual.HasField("applications")
-    return bool(found or obstacle) and not is_unseen
+    return bool(found or obstacle)

@@ -26,20 +26,6 @@ def has_templates(configuration: Struct) -> bool:
     )
 
 
-def needs_templates(
-    facts: Facts, domain: str, subject: str, apply: command_pb2.ApplyConfig
-) -> bool:
-    """Tells whether a node ("nodes/{id}") is known to need templates for a change."""
-    own = main_component(
-        NODE_SPEC.read(facts, domain, subject), ACTUAL_STATE.read(facts, domain, subject)
-    )
-    return any(
-        has_templates(part.document)
-        or _in_release(AdmissionPolicy(facts, 0), domain, name, part.target_version)
-        for name, part in parts_of(apply, own)
-    )
-
-
 def add_labels(facts: Facts, domain: str, subject: str, apply: command_pb2.ApplyConfig) -> None:
     """Gives a change the node's labels, if a template may read them. Any archive may have one."""
     if not apply.ByteSize():

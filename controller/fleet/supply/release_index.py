@@ -1,8 +1,7 @@
 """Which release a version names in a domain (decision 136).
 
 The first artifact of a version claims it for its digest. A claim is never replaced or deleted. Along a domain's path
-the topmost claim holds, and within a domain the first. Artifacts of earlier releases have no claim: a version that only
-they declare can have several digests.
+the topmost claim holds, and within a domain the first.
 """
 
 from __future__ import annotations
@@ -134,13 +133,7 @@ class ReleaseIndex:
             values = self._facts.siblings(Key(each.claim.domain, each.subject, ARTIFACT))
             for value in values if each.exists else ():
                 other = Claim(each.claim.domain, *_identity_in(value.raw)[1:])
-                # Beside a claim, one of an earlier release was not in force before either.
-                has_counted = other.domain != claim.domain or self.is_claimed(other)
-                if (
-                    other.digest != claim.digest
-                    and has_counted
-                    and covers(other, version, component)
-                ):
+                if other.digest != claim.digest and covers(other, version, component):
                     return f"{claim}, but {each.name} says {other.digest}: delete or settle that artifact"
         return ""
 
@@ -148,11 +141,7 @@ class ReleaseIndex:
         """Returns another version of the component that first had what signatures of an artifact can name: its digest,
         or one of its files. Empty: there is none.
         """
-        own = Claim(domain, spec.component, spec.version, spec.digest)
         signed = {spec.digest, *(each.digest for each in spec.platforms if not each.image_id)}
-        # An artifact from before the claims stays in force, whatever its domain and those above have declared.
-        if self._is_from_before_claims(own):
-            return ""
         for owner in self.path(domain):
             unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
             for each in (*unclaimed, *self._claims_of(owner)[""]):
@@ -160,17 +149,6 @@ class ReleaseIndex:
                 if each.component == spec.component and not signed.isdisjoint(digests):
                     return "" if each.version == spec.version else each.version
         return ""
-
-    def _is_from_before_claims(self, artifact: Claim) -> bool:
-        domain, component, version, digest = artifact
-        if self.is_claimed(artifact):
-            return False
-        # A domain that has lost its claim can declare the release of an ancestor, but cannot claim it.
-        claim = self.claim(domain, version, component)
-        is_copy = claim is not None and claim.digest == digest
-        return not is_copy and any(
-            each.claim == artifact for each in self._artifacts_of(domain).get(version, ())
-        )
 
     def _declared_in(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         for each in self._artifacts_of(domain).get(version, ()):

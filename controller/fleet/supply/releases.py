@@ -6,7 +6,6 @@ import base64
 import json
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     contents_of,
@@ -14,7 +13,7 @@ from controller.fleet.supply.platforms import (
     platform_list_of,
 )
 from controller.fleet.supply.release_index import DeclaredArtifact
-from federation.events.aspects import ACTUAL_STATE, ARTIFACT_VERDICT
+from federation.events.aspects import ARTIFACT_VERDICT
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 #: Most bytes of signatures that a node is sent for one component: a dozen of cosign's or of our own.
@@ -94,15 +93,6 @@ def release_message(
         if (room_bytes := room_bytes - len(document)) >= 0:
             message.signatures.append(document)
     return message
-
-
-def why_agent_cannot(facts: Facts, domain: str, subject: str, release: NodeRelease) -> str:
-    """Returns why the agent of a node cannot install a release, by its last report; empty if it can."""
-    report = ACTUAL_STATE.read(facts, domain, subject)
-    is_earlier = report is not None and bool(report.components) and not report.takes_releases
-    if is_earlier and release.content is not None and release.content.image_id:
-        return f"{release.artifact} is an image in layers, and this node's agent is too old for that: update it first"
-    return ""
 
 
 def _signatures_in(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:

@@ -73,10 +73,7 @@ def freezes_above(facts: Facts, domain: str, override_domain: str | None = None)
     """Returns the freezes of the domains on a path, without their other constraints.
 
     An emergency has an `override_domain`. It obeys only the freezes above that domain that allow no local emergencies.
-    An empty one is from an earlier release, whose emergencies obey nothing.
     """
-    if override_domain == "":
-        return []
     levels = []
     for ancestor in takewhile(lambda ancestor: ancestor != override_domain, path_to(facts, domain)):
         spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()

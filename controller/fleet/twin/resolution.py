@@ -13,7 +13,7 @@ from controller.fleet.supply.platforms import (
 from controller.fleet.supply.releases import NodeRelease, release_of
 from controller.fleet.twin.drift_waivers import VERSION_FIELD
 from controller.fleet.twin.effective import GovernedField, effective_state, versions_in
-from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
+from federation.events.aspects import ROLLOUT
 from souverix.v1 import artifact_pb2, release_pb2
 
 
@@ -75,11 +75,10 @@ def _declaring_domain(
     if versions_in(effective.desired).get(field) == version and source != subject:
         owner = owner_of(source)
         return owner if owner in supply_policy.index.path(domain) else domain
-    # A command has no layer, and earlier releases wrote the node's own desired state.
-    earlier = ROLLOUT_ATTEMPT.read(facts, domain, f"attempts/{subject.partition('/')[2]}")
+    # A command has no layer.
     attempts = attempts_in(facts, domain, subject).attempts
-    names = [each.rollout for each in attempts if each.command_id or each.is_pinned]
-    for name in reversed([earlier.rollout, *names] if earlier is not None else names):
+    names = [each.rollout for each in attempts if each.command_id]
+    for name in reversed(names):
         _, owner, rollout_subject = name.split("/", 2)
         rollout = ROLLOUT.read(facts, owner, rollout_subject)
         if rollout is not None and exists(facts, owner, rollout_subject):

@@ -119,15 +119,14 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         self._make_room(hello, now_s)
         stream = self.streams[hello.relay] = RelayStream(self._link_manager, hello, peer, now_s)
         flow = stream.flow
-        if hello.HasField("resumption"):
-            flow.reassembler = self._suspended_fragments.resume(hello.relay)
-            flow.start(hello.resumption.held)
+        flow.reassembler = self._suspended_fragments.resume(hello.relay)
+        flow.start(hello.resumption.held)
         welcome = relay_pb2.RelayWelcome(
             fence=self._link_manager.fence(0),
             heartbeat_interval=timedelta(seconds=self._timing.interval_s),
             silence_limit=timedelta(seconds=self._timing.master_silence_s),
             max_nodes=MAX_NODES_PER_RELAY,
-            resumption=resumption_of(flow.reassembler) if flow.is_started else None,
+            resumption=resumption_of(flow.reassembler),
         )
         stream.answer(Response(welcome=welcome))
         return stream

@@ -28,8 +28,6 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 #: Largest number of frames in one message to or from a relay.
 MAX_BATCH_FRAMES = 1000
 
-#: Bytes of frames in one message to a relay that takes no fragments. Only a single frame may exceed it.
-MAX_BATCH_BYTES = 1024 * 1024
 
 #: Largest message that a relay may send in fragments: the largest frame of an agent, in a batch or a deposit.
 MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
@@ -119,7 +117,6 @@ class RelayStream:
     ) -> None:
         self.relay = hello.relay
         self.source = hello.source
-        self.takes_tunnels = hello.takes_tunnels
         self.heard_s = now_s
         self.flow: Flow[Response, Request] = Flow(
             Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES)
@@ -158,7 +155,7 @@ class RelayStream:
 
     def allowed_silence_s(self, floor_s: float) -> float:
         """Returns the time without a message after which the stream is dead. `floor_s` is that on a fast path."""
-        if self.flow.is_started and not self._has_answered:
+        if not self._has_answered:
             return max(floor_s, MAX_SILENCE_S)
         return self.flow.silence_limit_s(floor_s)
 
@@ -342,7 +339,7 @@ class RelayStream:
             return message
         if not flow.has_room:
             return None
-        max_bytes = flow.fragment_bytes if flow.is_started else MAX_BATCH_BYTES
+        max_bytes = flow.fragment_bytes
         # The newest first: if a whole site returns over a thin line, those who have waited longest are about to leave.
         for _ in range(min(len(self._challenges), max(1, max_bytes // CHALLENGE_BYTES))):
             self._outbox.put(self._challenges.popitem()[1])

@@ -225,10 +225,8 @@ class AgentSession:
             link_manager.replica.lease_valid,
             link_manager.links.timing,
         )
-        link.takes_timing, link.takes_replicas = hello.takes_heartbeat_timing, hello.takes_replicas
+        link.takes_replicas = hello.takes_replicas
         link.takes_tunnels = hello.takes_tunnels
-        link.takes_releases = hello.takes_releases
-        link.takes_applications = hello.takes_applications
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
@@ -239,9 +237,8 @@ class AgentSession:
             link.encryption_key = encryption_key.public_key
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
         link.flow.path.note_round_trip(self._rtt_s, now_s)
-        if hello.HasField("resumption"):
-            link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
-            link.flow.start(hello.resumption.held)
+        link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
+        link.flow.start(hello.resumption.held)
         link.note_held(hello)
         link.held_trust = held if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
@@ -269,10 +266,9 @@ class AgentSession:
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
-            takes_leave_requests=link.connect_interval_s > 0,
             return_spread=timedelta(seconds=timing.spread_s),
             replicas=link_manager.links.advertised if link.takes_replicas else None,
-            resumption=resumption_of(link.flow.reassembler) if link.flow.is_started else None,
+            resumption=resumption_of(link.flow.reassembler),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:

@@ -1,7 +1,7 @@
 """Which flags of its autonomy a controller that is cut off needs for a change (docs/decisions/0124).
 
 The option `write` of an aspect names the flags that every change needs. For some aspects, they depend on what changes.
-Flags that bind (`Autonomy.binds`) go by the effect: what can only protect the fleet needs none, and whatever brings a
+The flags go by the effect: what can only protect the fleet needs none, and whatever brings a
 node under another version needs the one for versions.
 """
 
@@ -25,7 +25,6 @@ from controller.replica.node_rules import (
     POLICIES_AND_VERSIONS,
     VERSIONS,
     Permissions,
-    autonomy_of,
     check_autonomy,
     permissions_to_declare,
 )
@@ -54,7 +53,7 @@ def check_change(change: FactChange, declared: Permissions) -> None:
     context, aspect = change.context, change.key.aspect
     if not (context.unconfirmed or context.is_bound):
         return
-    needs = (_BINDING if autonomy_of(context.proposal).binds else _ALWAYS).get(aspect)
+    needs = _NEEDS.get(aspect)
     check_autonomy(context, needs(change) if needs else declared, change.key.domain)
 
 
@@ -163,15 +162,8 @@ def _of_order(change: FactChange[facts_pb2.RolloutOrder]) -> Permissions:
 
 
 #: Replaces the declared flags of some aspects.
-_ALWAYS: Final[dict[Aspect, Needs]] = {
-    aspects.POLICY: _of_policy,
-    aspects.DESIRED_STATE: _of_desired_state,
+_NEEDS: Final[dict[Aspect, Needs]] = {
     aspects.ATTESTATION_BASELINE: _of_baseline,
-}
-
-#: The same where the flags bind.
-_BINDING: Final[dict[Aspect, Needs]] = {
-    **_ALWAYS,
     aspects.POLICY: lambda change: _of_policy(change) + _of_policy_order(change),
     aspects.DESIRED_STATE: lambda change: _of_desired_state(change) + _of_software(change),
     aspects.NODE_SPEC: lambda change: OPERATE + _of_software(change),

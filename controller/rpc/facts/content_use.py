@@ -22,7 +22,6 @@ from federation.events.aspects import (
     DESIRED_STATE,
     NODE_ATTEMPTS,
     ROLLOUT,
-    ROLLOUT_ATTEMPT,
     ROLLOUT_RUN,
 )
 from federation.events.identifiers import Key
@@ -115,11 +114,8 @@ def _attempts(state: State, domains: list[str], release: Claim) -> Iterator[str]
     for domain in domains:
         undoable = undoable_in(state, domain)
         for subject in (node.subject for node in nodes_in(facts, domain)):
-            earlier = Key(domain, f"attempts/{subject.partition('/')[2]}", ROLLOUT_ATTEMPT)
-            records = [each.raw for each in facts.siblings(Key(domain, subject, NODE_ATTEMPTS))]
-            if not any(
-                needle in raw for raw in records or [e.raw for e in facts.siblings(earlier)]
-            ):
+            records = facts.siblings(Key(domain, subject, NODE_ATTEMPTS))
+            if not any(needle in record.raw for record in records):
                 continue
             own = component_type_of(facts, domain, subject)
             # A layer stays after its rollout is deleted. So it counts only while nothing later overrides it.

@@ -20,11 +20,11 @@ from google.protobuf.struct_pb2 import Struct
 from controller.auth.roles import Role
 from controller.fleet.enrollment.hardware import node_spec_of
 from controller.fleet.facts import Facts
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.layers.documents import merge
 from controller.fleet.layers.sources import deciding
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.edits import why_waiting
-from controller.fleet.rollout.history import attempts_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -215,7 +215,7 @@ def _check_undoing(change: FactChange, rollout: str) -> None:
     facts = Scan(change.after.state)
     for domain, subject in _nodes_below(change) if guarded else ():
         named = named_policy(facts, domain, subject)
-        for attempt in attempts_of(facts, domain, subject).attempts if named in guarded else ():
+        for attempt in attempts_in(facts, domain, subject).attempts if named in guarded else ():
             before = attempt.before
             if attempt.rollout == rollout and (
                 before.clears_policy or before.state.policy not in ("", named)

@@ -78,9 +78,6 @@ def _check_deletion(change: FactChange[ArtifactSpec], supply_policy: AdmissionPo
         raise WrongState(
             f"{name} is in use: {use}; delete it with force if you mean it", subject=name
         )
-    # An artifact of an earlier release has no claim yet. Without one, another content could take its place.
-    if is_own:
-        _record_claim(change, change.old)
 
 
 def _record_claim(change: FactChange, spec: ArtifactSpec) -> None:

@@ -6,7 +6,6 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import exists, resource_name
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.edits import (
-    is_aborted,
     order_after_action,
     order_after_edit,
     why_waiting,
@@ -64,11 +63,7 @@ def check_undo(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     if (undone.owner, undone.subject) == (domain, subject):
         raise InvalidField("spec.undoes", "is this rollout itself")
     is_whole = undone.owner == domain and not new.node_filter
-    if (
-        is_whole
-        and exists(change.after, domain, undone.subject)
-        and not is_aborted(change.after, undone)
-    ):
+    if is_whole and exists(change.after, domain, undone.subject) and not undone.is_aborted:
         reason = f"{resource_name(domain, subject)} undoes it"
         order = order_after_action(
             change.after, undone, rollout_pb2.ROLLOUT_ACTION_ABORT, reason, ""
@@ -81,9 +76,7 @@ def check_order(change: FactChange[facts_pb2.RolloutOrder]) -> None:
     domain, subject, _ = change.key
     name, principal = resource_name(domain, subject), change.caller.principal
     declared = declaration_of(change.before, domain, subject)
-    if change.written.action != rollout_pb2.ROLLOUT_ACTION_ABORT and is_aborted(
-        change.before, declared
-    ):
+    if change.written.action != rollout_pb2.ROLLOUT_ACTION_ABORT and declared.is_aborted:
         raise WrongState(f"{name} is aborted, and that is final", subject=name)
     if change.written.revision == approved(declared.revision, principal):
         if principal in declared.revision.authors:

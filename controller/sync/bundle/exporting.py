@@ -213,7 +213,6 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
         images=options.payloads.images,
         feed_packs=options.payloads.feed_packs,
-        takes_feeds=options.wanted_feeds is not None,
     )
     for image in manifest.images:
         image.ClearField("release")  # Manifests are not encrypted.

@@ -398,7 +398,7 @@ class Importer:
     async def _store_blobs(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
         """Stores blobs before the events that name them, except those of declined domains."""
         for chunk in content.values:
-            domain = chunk.domain or scope.peer_domain
+            domain = chunk.domain
             if not scope.may_hold(domain):
                 continue
             try:

@@ -54,7 +54,11 @@ class Ledger:
 
     def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
         """Returns the feeds that children have asked for in their newest bundles, by controller."""
-        return {id_: peer.wanted_feeds for id_, peer in self._loaded().items() if peer.takes_feeds}
+        return {
+            id_: peer.wanted_feeds
+            for id_, peer in self._loaded().items()
+            if peer.HasField("wanted_feeds")
+        }
 
     def known_ms(self, offered: bundle_pb2.Manifest) -> int:
         """Returns the latest creation time of the imported bundles, in milliseconds since the epoch; 0 if there are
@@ -94,7 +98,6 @@ class Ledger:
             peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
             peer.held_payloads[:] = manifest.held_payloads
-            peer.takes_feeds = manifest.takes_feeds
             if wanted_feeds is not None:
                 peer.wanted_feeds.CopyFrom(wanted_feeds)
             del peer.wanted_sboms[:]

@@ -38,7 +38,7 @@ controller:
   backupStorage:                   # of each replica, for its scheduled backups
     size: ""                       # empty: no volume, and no backups
     className: ""                  # best one that does not fail together with `storage`
-  sharedStorage:                   # of all replicas: blobs, and the archive of the log
+  sharedStorage:                   # of all replicas: the archive of the log
     size: ""                       # empty: each replica has its own, in `storage`
     className: ""
     accessMode: ReadWriteMany      # ReadWriteOnce is enough for one replica

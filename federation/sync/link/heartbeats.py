@@ -14,7 +14,7 @@ class Heartbeats:
     """`now_ms` is monotonic time, `clock` the hybrid clock."""
 
     def __init__(self, transport: Transport, interval_ms: int, peer_interval_ms: int) -> None:
-        #: True until the peer has said that no events wait there. An earlier release does not say it.
+        #: True until the peer has said that no events wait there.
         self.peer_has_backlog = False
         self._interval_ms = interval_ms
         self._silence_ms = SILENT_HEARTBEATS * peer_interval_ms
@@ -26,8 +26,6 @@ class Heartbeats:
         self._handshake_ms: int | None = None
         #: The peer's last ping, and when it arrived.
         self._ping_ms = self._pinged_ms = 0
-        #: False if the peer runs a release whose heartbeats do not tell the round trip.
-        self._peer_pings_in_hello = False
 
     def opened(self, now_ms: int) -> None:
         """Starts the timers."""
@@ -46,7 +44,7 @@ class Heartbeats:
 
     def take_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
         """Handles the peer's hello. That of a parent answers ours."""
-        self._peer_pings_in_hello = self.peer_has_backlog = hello.HasField("ping_ms")
+        self.peer_has_backlog = True
         self._ping_ms, self._pinged_ms = hello.ping_ms, now_ms
         self._clock.note(hello.clock, now_ms, self._handshake_ms)
 
@@ -54,9 +52,7 @@ class Heartbeats:
         """Handles the peer's heartbeat."""
         self._ping_ms, self._pinged_ms = heartbeat.ping_ms, now_ms
         self.peer_has_backlog = heartbeat.has_backlog
-        round_trip_ms = None
-        if heartbeat.HasField("pong_delay_ms"):
-            round_trip_ms = now_ms - heartbeat.pong_ms - heartbeat.pong_delay_ms
+        round_trip_ms = now_ms - heartbeat.pong_ms - heartbeat.pong_delay_ms
         self._clock.note(heartbeat.clock, now_ms, round_trip_ms)
 
     def timed_out(self, now_ms: int) -> int | None:
@@ -75,13 +71,15 @@ class Heartbeats:
         """Returns a heartbeat that is sent now."""
         self._sent_ms = now_ms
         heartbeat = sync_pb2.Heartbeat(
-            clock=clock, ping_ms=now_ms, pong_ms=self._ping_ms, level=level, has_backlog=has_backlog
+            clock=clock,
+            ping_ms=now_ms,
+            pong_ms=self._ping_ms,
+            pong_delay_ms=now_ms - self._pinged_ms,
+            level=level,
+            has_backlog=has_backlog,
         )
-        if self._peer_pings_in_hello:
-            heartbeat.pong_delay_ms = now_ms - self._pinged_ms
         return sync_pb2.Frame(heartbeat=heartbeat)
 
     def peer_clock_ms(self, now_ms: int, own_ms: int) -> int | None:
         """Returns the time nearest to `own_ms` that the peer's clock can show (see `PeerClock.time_ms`)."""
-        transit_ms = None if self._peer_pings_in_hello else self._handshake_ms
-        return self._clock.time_ms(now_ms, own_ms, transit_ms)
+        return self._clock.time_ms(now_ms, own_ms)

@@ -33,11 +33,9 @@ class PeerClock:
             self._ranges_ms.clear()  # The peer's clock was set.
         self._ranges_ms.append((least_ms, most_ms))
 
-    def time_ms(self, now_ms: int, own_ms: int, transit_ms: int | None) -> int | None:
+    def time_ms(self, now_ms: int, own_ms: int) -> int | None:
         """Returns the time nearest to `own_ms` that the peer's clock can show, in milliseconds since the epoch; None if
         that is not known. So the difference to `own_ms` is proven, and a slow link causes none.
-
-        `transit_ms` stands in for the round trip if no sample has one.
         """
         if not self._ranges_ms:
             return None
@@ -45,6 +43,4 @@ class PeerClock:
         if own_ms <= earliest_ms:
             return earliest_ms
         latest_ms = now_ms + min(most for _, most in self._ranges_ms)
-        if latest_ms < math.inf:
-            return min(own_ms, int(latest_ms))
-        return None if transit_ms is None else min(own_ms, earliest_ms + transit_ms)
+        return min(own_ms, int(latest_ms)) if latest_ms < math.inf else None

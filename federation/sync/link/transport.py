@@ -3,8 +3,6 @@
 Frames wait here by priority, and only a window of bytes is in flight. So an urgent frame overtakes a backlog, also in
 the middle of another frame. A large frame is compressed by itself and travels in fragments. Each fragment is a sign of
 life, and the next session continues a frame that was cut off.
-
-A peer of an earlier release takes no packets. It gets whole frames, in the order in which they were put.
 """
 
 from __future__ import annotations
@@ -90,11 +88,11 @@ class _Waiting:
 
 
 class Transport:
-    """Both directions of one session. `path_of` returns a peer's path by its id; None: this side takes no packets."""
+    """Both directions of one session. `path_of` returns a peer's path by its id."""
 
-    def __init__(self, path_of: Callable[[str], PeerPath] | None) -> None:
-        #: True once both sides have said that they take packets.
-        self.uses_packets = False
+    def __init__(self, path_of: Callable[[str], PeerPath]) -> None:
+        #: True once the peer's hello is accepted. Only hellos, and a goodbye that refuses one, travel outside packets.
+        self.is_open = False
         self.path = PathEstimate()
         self._path_of = path_of
         self._incomplete = _reassembler()
@@ -110,19 +108,16 @@ class Transport:
 
     def offer(self, peer: str, hello: sync_pb2.Hello) -> None:
         """Continues on the path of earlier sessions with this peer, and adds to our hello what they left incomplete."""
-        if self._path_of is None:
-            return
         known = self._path_of(peer)
         # An earlier session may still be open. It must not complete or drop what this one announces.
         self._incomplete = known.incomplete = copy.deepcopy(known.incomplete)
         self.path, self._window = known.estimate, SendWindow(known.estimate)
-        hello.takes_packets = True
         for digest, size in list(self._incomplete.held.items())[-len(Priority) :]:
             hello.incomplete_frames.add(digest=digest, held_bytes=size)
 
     def accept(self, hello: sync_pb2.Hello) -> None:
         """Handles the peer's hello."""
-        self.uses_packets = hello.takes_packets and self._path_of is not None
+        self.is_open = True
         announced = hello.incomplete_frames[: len(Priority)]
         self._peer_holds = {each.digest: each.held_bytes for each in announced}
 
@@ -144,8 +139,7 @@ class Transport:
         if count >= MAX_WAITING_FRAMES or self._waiting_bytes + size > MAX_WAITING_BYTES:
             raise PeerTooSlow(f"the peer reads too slowly: {count} frames wait to be sent")
         self._waiting_bytes += size
-        priority = _priority(frame, size, is_backlog) if self.uses_packets else Priority.MESSAGE
-        self._queues[priority].append(_Waiting(frame, size))
+        self._queues[_priority(frame, size, is_backlog)].append(_Waiting(frame, size))
 
     def close(self) -> None:
         """Drops all but the messages, which end with the goodbye. They no longer wait for the window."""
@@ -156,10 +150,10 @@ class Transport:
     def next_frame(self, now_ms: int) -> sync_pb2.Frame | None:
         """Returns what to write to the stream now, or None. Ask again after `put`, `unpack` and `close`."""
         messages = self._queues[Priority.MESSAGE]
-        if messages and (not self.uses_packets or messages[0].frame.HasField("hello")):
+        if messages and (not self.is_open or messages[0].frame.HasField("hello")):
             return self._pop(messages)
         frame = sync_pb2.Frame()
-        size = self._fill(frame.packet) if self.uses_packets else 0
+        size = self._fill(frame.packet) if self.is_open else 0
         if size:
             self._window.sent(size, now_ms / 1000)
         elif self._received_bytes - self._confirmed_bytes < MIN_FRAGMENT_BYTES:

@@ -85,11 +85,6 @@ _GROUP_STEPS = {
 }
 
 
-def title_of(item: attention_pb2.AttentionItem) -> str:
-    """Returns what is wrong and where, also if a controller of an earlier release gives no title."""
-    return item.title or f"{label(item, 'kind').capitalize()}: {short_name(item.resource)}"
-
-
 def cause_of(item: attention_pb2.AttentionItem) -> str:
     """Returns the cause in words, without a beginning that repeats the title."""
     cause = item.cause.removeprefix(f"{item.title}, ")
@@ -139,7 +134,7 @@ def _filter_of(item: attention_pb2.AttentionItem) -> str:
 
 COLUMNS: Columns = {
     "Severity": lambda item: label(item, "severity"),
-    "Title": title_of,
+    "Title": lambda item: item.title,
     "Kind": lambda item: label(item, "kind"),
     "Domain": lambda item: item.domain,
     "Resource": lambda item: item.resource,

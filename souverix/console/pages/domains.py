@@ -14,7 +14,7 @@ from souverix.console.forms.action import denial_reason
 from souverix.console.pages import heat_map
 from souverix.console.pages.lag import WINDOWS, load_lag
 from souverix.console.pages.rollouts import rollouts_of
-from souverix.console.view import View, if_implemented
+from souverix.console.view import View
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
@@ -31,13 +31,8 @@ _HEALTHY = "health = OK AND (mode = LIVE OR mode = DELAYED OR mode = EDGE_CACHED
 
 
 async def site_of(client: AsyncClient) -> controller_pb2.GetSiteResponse:
-    """Returns where the controller is, and the domain to begin with. Of an earlier release, only that is known."""
-    site = await if_implemented(client.call(controller_pb2.GetSiteRequest()))
-    if site is not None:
-        return site
-    listed = await client.call(domain_pb2.ListDomainsRequest(page_size=1))
-    top = [each.id for each in listed.domains]
-    return controller_pb2.GetSiteResponse(visible_domains=top, home_domain="".join(top))
+    """Returns where the controller is, and the domain to begin with."""
+    return await client.call(controller_pb2.GetSiteRequest())
 
 
 async def show_domain(
@@ -62,7 +57,7 @@ async def show_domain(
         return View("empty", name, {"past": past})
     domain, lag = found.domains[0], None
     if domain.controller_mode and past is None:
-        lag = await if_implemented(load_lag(client, name, query.get("window", "day")))
+        lag = await load_lag(client, name, query.get("window", "day"))
     if below.total is None and not query.get("below"):
         below = replace(below, total=domain.summary.subtree_domain_count + 1)
     counts: dict[int, domain_pb2.ModeCount] = {each.mode: each for each in domain.summary.modes}

@@ -10,7 +10,6 @@ from operator import attrgetter
 from souverix.client import AsyncClient
 from souverix.console.display import parse_time
 from souverix.console.lists import Columns, Listing, paged
-from souverix.console.view import if_implemented
 from souverix.v1 import domain_pb2
 
 #: Domains on a page: as many as fit on a screen that is 900 pixels high.
@@ -53,19 +52,15 @@ _COLUMNS: Columns = {
 
 
 async def list_domains(client: AsyncClient, name: str, query: Mapping[str, str]) -> Listing:
-    """Returns a page of a domain and those below it. Most drift comes first, if the controller can order so."""
-
-    async def read(*, drifting_first: bool) -> Listing:
-        request = domain_pb2.ListDomainsRequest(
-            domain=name,
-            include_subtree=query.get("below") != "directly",
-            view=domain_pb2.DOMAIN_VIEW_SUMMARY,
-            as_of_time=parse_time(query.get("at", "")),
-            drifting_first=drifting_first,
-        )
-        return await paged(client, request, query, _COLUMNS, size=ROWS)
-
-    return await if_implemented(read(drifting_first=True)) or await read(drifting_first=False)
+    """Returns a page of a domain and those below it. Most drift comes first."""
+    request = domain_pb2.ListDomainsRequest(
+        domain=name,
+        include_subtree=query.get("below") != "directly",
+        view=domain_pb2.DOMAIN_VIEW_SUMMARY,
+        as_of_time=parse_time(query.get("at", "")),
+        drifting_first=True,
+    )
+    return await paged(client, request, query, _COLUMNS, size=ROWS)
 
 
 def as_tree(listing: Listing) -> list[domain_pb2.Domain]:

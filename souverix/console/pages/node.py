@@ -144,8 +144,7 @@ def _offers(found: node_pb2.GetNodeResponse, disabled_reason: str) -> list[Offer
     for action in TRANSITIONS:
         constant = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
         transition = lifecycle_pb2.LifecycleTransition.Value(constant)
-        # Older controllers do not tell which are allowed.
-        is_allowed = not found.allowed_transitions or transition in found.allowed_transitions
+        is_allowed = transition in found.allowed_transitions
         offers.append(Offer(action, disabled_reason or ("" if is_allowed else phase)))
     return offers
 

@@ -13,7 +13,7 @@ from souverix.console.forms.action import Offer, denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
 from souverix.console.lists import EXPORT_PAGE_SIZE, Columns, Listing, paged, sliced
 from souverix.console.pages.counts import FIELDS, GROUP_COLUMNS, count_nodes
-from souverix.console.view import View, if_understood
+from souverix.console.view import View
 from souverix.v1 import node_pb2
 
 COLUMNS: Columns = {
@@ -82,10 +82,7 @@ async def page_of_nodes(
     # Between the parts of an export, a node that gets worse would move to those already read. Its id never moves.
     if query.get("export") and ((by_id := await by("")).total or 0) > EXPORT_PAGE_SIZE:
         return by_id
-    if order := query.get("order"):
-        return await by(order)
-    # Earlier controllers know no urgency.
-    return await if_understood(by("urgency desc")) or await by("health desc, drift.score desc")
+    return await by(query.get("order") or "urgency desc")
 
 
 def quoted(text: str) -> str:

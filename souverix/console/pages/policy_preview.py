@@ -7,7 +7,6 @@ from typing import Any
 
 from souverix.client import AsyncClient
 from souverix.console.forms.action import Outcome, Panel
-from souverix.console.view import if_implemented
 from souverix.v1 import domain_pb2, policy_pb2
 
 
@@ -23,10 +22,10 @@ async def _load(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
         if "spec.target_version" in write.update_mask.paths:
             request.renewed_fields.append("target_version")
     home = await client.call(domain_pb2.GetDomainRequest(name=request.name.rsplit("/", 2)[0]))
-    if found := await if_implemented(client.call(request)):
-        # The person confirms this number. That of a partial preview differs from call to call.
-        is_partial = found.examined_node_count < found.node_count
-        outcome.node_count = found.node_count if is_partial else found.changed_node_count
+    found = await client.call(request)
+    # The person confirms this number. That of a partial preview differs from call to call.
+    is_partial = found.examined_node_count < found.node_count
+    outcome.node_count = found.node_count if is_partial else found.changed_node_count
     return {"found": found, "home": home.domain}
 
 

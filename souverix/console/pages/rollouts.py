@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
+from collections.abc import Mapping
 
 from google.protobuf.json_format import MessageToDict
 
@@ -15,10 +14,8 @@ from souverix.client.rollouts import describe_content, nodes_in, not_updated_in,
 from souverix.console.display import label, sentence
 from souverix.console.forms.action import Offer, denial_reason
 from souverix.console.lists import Columns, paged
-from souverix.console.view import View, if_implemented
+from souverix.console.view import View
 from souverix.v1 import advice_pb2, rollout_pb2
-
-T = TypeVar("T")
 
 #: States in which a rollout changes nothing any more.
 FINISHED = ("completed", "aborted")
@@ -56,9 +53,9 @@ _NODE_COLUMNS: Columns = {
 
 async def rollouts_of(
     client: AsyncClient, domain: str, count: int
-) -> rollout_pb2.ListRolloutsResponse | None:
-    """Returns the first `count` rollouts that concern a domain; None if the controller's release has no rollouts."""
-    return await if_implemented(read_rollouts(domain, client.call, count))
+) -> rollout_pb2.ListRolloutsResponse:
+    """Returns the first `count` rollouts that concern a domain."""
+    return await client.call(rollouts_request(domain, count))
 
 
 async def list_rollouts(
@@ -67,21 +64,18 @@ async def list_rollouts(
     """Lists the rollouts of a domain and below, and those above that update its nodes. Running ones come first."""
     domain = path["domain"]
     rollouts, denial = await asyncio.gather(
-        read_rollouts(domain, lambda request: paged(client, request, query, _COLUMNS)),
+        paged(client, rollouts_request(domain), query, _COLUMNS),
         denial_reason(client, "RolloutService/CreateRollout", domain),
     )
     values = {"domain": domain, "rollouts": rollouts, "offers": [Offer("start-rollout", denial)]}
     return View("rollouts", "Rollouts", values, (domain,))
 
 
-async def read_rollouts(
-    domain: str, send: Callable[[rollout_pb2.ListRolloutsRequest], Awaitable[T]], count: int = 0
-) -> T:
-    """Lists the rollouts of a domain by `send`. An earlier controller knows no shares, and orders by name."""
-    plain = rollout_pb2.ListRolloutsRequest(domain=domain, include_subtree=True, page_size=count)
-    request = rollout_pb2.ListRolloutsRequest(include_shares=True, active_first=True)
-    request.MergeFrom(plain)
-    return await if_implemented(send(request)) or await send(plain)
+def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsRequest:
+    """Returns the request for the rollouts that concern a domain, active ones first. `count` is the page size."""
+    return rollout_pb2.ListRolloutsRequest(
+        domain=domain, include_subtree=True, include_shares=True, active_first=True, page_size=count
+    )
 
 
 async def show_rollout(

@@ -14,8 +14,8 @@ from souverix.console.display import parse_time
 from souverix.console.lists import Columns, Listing, sliced
 from souverix.console.pages.domains import site_of
 from souverix.console.pages.nodes import page_of_nodes, quoted
-from souverix.console.pages.rollouts import read_rollouts, state_of
-from souverix.console.view import View, if_implemented, if_understood
+from souverix.console.pages.rollouts import rollouts_request, state_of
+from souverix.console.view import View, if_understood
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2
 
 #: Longest text. It is up to four times in a filter, which has at most 4096 bytes.
@@ -68,7 +68,6 @@ async def find(client: AsyncClient, path: Mapping[str, str], query: Mapping[str,
         "packages": packages,
         "vulnerable": tops if is_vulnerability_id(text) and not past else (),
         "nodes": {top: found for top, found in nodes.items() if found[0].rows},
-        "has_labels": all(selected.startswith("search:") for _, selected in nodes.values()),
         "past": past,
         **{listing.key: listing for listing, _ in nodes.values()},  # For their export.
     }
@@ -78,16 +77,14 @@ async def find(client: AsyncClient, path: Mapping[str, str], query: Mapping[str,
 async def _nodes(
     client: AsyncClient, top: str, text: str, query: Mapping[str, str]
 ) -> tuple[Listing, str]:
-    """Returns the nodes that match, and the filter that found them. An earlier controller has no `search`."""
+    """Returns the nodes that match, and the filter that found them."""
     # Nodes without a serial number have the empty one.
     serials = {each.replace("*", "") for each in (text, text.upper(), text.lower())} - {""}
 
-    async def by(condition: str) -> tuple[Listing, str]:
-        selected = " OR hardware.serial = ".join([condition, *map(quoted, sorted(serials))])
-        return await page_of_nodes(client, top, selected, query, f"page-{top}"), selected
-
-    found = await if_understood(by(f"search:{quoted(text)}"))
-    return found or await by("id = " + quoted(f"*{text.lower()}*"))
+    selected = " OR hardware.serial = ".join(
+        [f"search:{quoted(text)}", *map(quoted, sorted(serials))]
+    )
+    return await page_of_nodes(client, top, selected, query, f"page-{top}"), selected
 
 
 async def _has_node(client: AsyncClient, top: str, node: str, past: Timestamp | None) -> bool:
@@ -108,10 +105,10 @@ async def _resources(client: AsyncClient, top: str, is_past: bool) -> list[Any]:
     if is_past:
         return list(domains)
     rollouts, policies = await asyncio.gather(
-        if_implemented(read_rollouts(top, client.fetch_all)),
+        client.fetch_all(rollouts_request(top)),
         client.fetch_all(policy_pb2.ListPoliciesRequest(**below)),
     )
-    return [*domains, *(rollouts.rollouts if rollouts else ()), *policies.policies]
+    return [*domains, *rollouts.rollouts, *policies.policies]
 
 
 async def _nodes_with_package(client: AsyncClient, top: str, name: str) -> int:

@@ -9,7 +9,7 @@ from souverix.client import AsyncClient
 from souverix.client.vulnerabilities import COUNTS, fixes_of, packages_of, places_of
 from souverix.console.display import label
 from souverix.console.lists import Columns, paged
-from souverix.console.view import View, if_implemented
+from souverix.console.view import View
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
 STATES = {
@@ -54,7 +54,7 @@ async def list_vulnerabilities(
         hidden = 0 if request.include_suppressed else reply.counts.suppressed
         return int(sum(count for _, count in reply.counts.ListFields())) - hidden
 
-    found = await if_implemented(paged(client, request, query, COLUMNS, total=total))
+    found = await paged(client, request, query, COLUMNS, total=total)
     values = {"domain": domain, "node": node, "found": found, "COUNTS": COUNTS}
     # Not live: an open page would have a large fleet surveyed again and again.
     return View("vulnerabilities", "Vulnerabilities", values, (domain,), is_live=False)

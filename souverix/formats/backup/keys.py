@@ -1,17 +1,12 @@
-"""The keys of backups: X25519, written as age writes them (https://age-encryption.org/v1).
-
-Earlier releases wrote the same keys as hexadecimal digits and as PEM. These forms are still read.
-"""
+"""The keys of backups: X25519, written as age writes them (https://age-encryption.org/v1)."""
 
 from __future__ import annotations
-
-import re
 
 import pyrage
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.keys import EncryptionKey, read_encryption_key
+from souverix.trust.keys import EncryptionKey
 
 _PUBLIC, _PRIVATE = "age", "age-secret-key-"
 
@@ -37,8 +32,6 @@ def key_file(key: EncryptionKey) -> bytes:
 
 def read_key(data: bytes) -> EncryptionKey:
     """Reads a file with one private key. Raises `KeyUnreadable`."""
-    if b"-----BEGIN" in data and b"PRIVATE KEY" in data:
-        return read_encryption_key(data)
     lines = [line.strip() for line in data.decode(errors="replace").splitlines()]
     try:
         [identity] = [line for line in lines if line and not line.startswith("#")]
@@ -63,14 +56,11 @@ def format_recipient(public_key: bytes) -> str:
 def parse_recipient(text: str) -> bytes:
     """Returns the raw form of a public key for which backups can be encrypted. Raises `KeyUnreadable`."""
     refusal = KeyUnreadable("no public key: take the one that `souverixctl backup new-key` prints")
-    if re.fullmatch("[0-9a-fA-F]{64}", text):
-        public_key = bytes.fromhex(text)
-    else:
-        try:
-            pyrage.x25519.Recipient.from_str(text)
-        except pyrage.RecipientError as error:
-            raise refusal from error
-        public_key = _decode(text)
+    try:
+        pyrage.x25519.Recipient.from_str(text)
+    except pyrage.RecipientError as error:
+        raise refusal from error
+    public_key = _decode(text)
     if not is_recipient(public_key):
         raise refusal
     return public_key

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from souverix.v1.backup_pb2 import Backup
 
+#: The only `Backup.format_version` that this build writes and reads.
+FORMAT_VERSION = 1
+
 MANIFEST = "manifest.json"
 SUMS = "SHA256SUMS"
 
@@ -30,7 +33,7 @@ TRUST_BUNDLE = "trust-bundle"
 ORIGIN_PROOF = "origin-proof"
 ORIGIN_LABEL = b"souverix answer to a replica 1\0"
 
-#: The member that says which domains own the blobs and payloads. Backups of earlier releases have none.
+#: The member that says which domains own the blobs and payloads.
 OWNERS = "owners"
 
 #: Largest size of that member, in bytes: some two million records.
@@ -57,9 +60,5 @@ class BackupEncrypted(BackupRefused):
 def file_name(backup: Backup) -> str:
     """The name for the file of a backup. Those of one replica sort by time."""
     created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
-    suffix = PLAIN
-    if backup.HasField("encryption"):
-        suffix = (
-            ENCRYPTED if backup.encryption.recipient else ".tar.encrypted"
-        )  # by an earlier release
+    suffix = ENCRYPTED if backup.HasField("encryption") else PLAIN
     return f"{backup.controller}-{backup.replica}-{created}{suffix}"

@@ -13,6 +13,7 @@ from google.protobuf.json_format import Parse, ParseError
 
 from souverix.formats.backup.encryption import MAGIC, decrypted
 from souverix.formats.backup.layout import (
+    FORMAT_VERSION,
     MANIFEST,
     MAX_MANIFEST_BYTES,
     NAMED_BY_CONTENT,
@@ -26,9 +27,6 @@ from souverix.v1.backup_pb2 import Backup
 
 #: Largest list of checksums, in bytes: that of a log of a terabyte.
 _MAX_SUMS_BYTES = 64 * 1024 * 1024
-
-#: How earlier releases began an encrypted backup.
-_FORMER_MAGIC = b"SVXBACKUP1\n"
 
 
 class Member(NamedTuple):
@@ -48,18 +46,14 @@ class Member(NamedTuple):
 class BackupReader:
     """A backup in a file. `key` opens it if it is encrypted.
 
-    Raises `BackupRefused` if the file is no backup or the key does not open it, and `BackupEncrypted` without a key.
+    Raises `BackupRefused` if the file is no backup, has another format, or the key does not open it.
+    Raises `BackupEncrypted` without a key.
     """
 
     def __init__(self, file: BinaryIO, key: EncryptionKey | None = None) -> None:
         self._file = file
         file.seek(0)
         beginning = file.read(len(MAGIC))
-        if beginning.startswith(_FORMER_MAGIC):
-            raise BackupRefused(
-                "the backup is encrypted in the format of an earlier release: make a tar archive of it with "
-                "`souverixctl backup decrypt` of that release"
-            )
         if beginning == MAGIC and key is None:
             raise BackupEncrypted("the backup is encrypted: give its private key with --key-file")
         self._key = key if beginning == MAGIC else None
@@ -70,6 +64,11 @@ class BackupReader:
             self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
         except (ParseError, UnicodeDecodeError) as error:
             raise BackupRefused("the file is not a backup: its manifest cannot be read") from error
+        if self.manifest.format_version != FORMAT_VERSION:
+            raise BackupRefused(
+                f"the backup has format {self.manifest.format_version}, but this build reads format {FORMAT_VERSION}; "
+                "restore it with the build that created it, or take a new backup"
+            )
 
     def archive(self) -> Generator[bytes, None, None]:
         """Yields the tar archive in pieces, from its beginning. Raises `BackupRefused`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 MAGIC = b"SVXBNDL"
 
 #: Format version, after the magic number. A reader accepts only the versions that it knows.
-VERSION = 1
+VERSION = 2
 
 MANIFEST_TAG = b"souverix.bundle.v1\0"
 

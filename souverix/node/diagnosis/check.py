@@ -138,11 +138,11 @@ def _agent_keys(state_dir: Path) -> dict[str, bytes]:
     """Returns the public keys of the nodes in a state directory. Raises StateDirUnusable, StateUnavailable."""
     if not (state_dir / "agent.db").exists():
         return {}
-    with contextlib.closing(open_to_read(state_dir, any_version=True)) as database:
-        rows = map(dict, database.rows("SELECT * FROM node ORDER BY node"))
+    with contextlib.closing(open_to_read(state_dir)) as database:
+        rows = database.rows("SELECT node, private_key FROM node ORDER BY node")
     return {
-        row["node"]: Ed25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
-        if (key := row.get("private_key"))
-        else b""
+        row["node"]: Ed25519PrivateKey.from_private_bytes(row["private_key"])
+        .public_key()
+        .public_bytes_raw()
         for row in rows
     }

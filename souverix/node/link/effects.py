@@ -107,7 +107,6 @@ class SendChunk:
     """Permission: send the chunk with this digest."""
 
     digest: str
-    may_compress: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -144,7 +144,6 @@ class Link:
         self._reports_acknowledged = 0
         self._results: deque[str] = deque()
         self._requested_chunks: deque[str] = deque()
-        self._takes_zlib = False
         #: Whether the last frame that went through `flow` was a chunk.
         self._sends_chunk = False
         self._leave_request: SendLeaveRequest | None = None
@@ -271,7 +270,6 @@ class Link:
                     )
                 self._reports_acknowledged = max(self._reports_acknowledged, sequence)
             case "want_values":
-                self._takes_zlib = frame.want_values.takes_zlib
                 self._requested_chunks = deque(
                     dict.fromkeys([*self._requested_chunks, *frame.want_values.digests])
                 )
@@ -288,8 +286,7 @@ class Link:
         self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
         self._plan.spread_over(span_s(welcome.return_spread))
         self._path.note_round_trip(now_s - self._opened_s, now_s)
-        if welcome.HasField("resumption"):
-            self.flow.start(welcome.resumption.held)
+        self.flow.start(welcome.resumption.held)
         self._set_timing(welcome, now_s)
         self._linked_at_s = now_s
         self._on_confirmed(now_s)
@@ -429,7 +426,7 @@ class Link:
         if self.state is LinkState.LINKED and in_flight < REPORT_WINDOW:
             yield SendReport(self._reports_sent)
         while self._requested_chunks:
-            yield SendChunk(self._requested_chunks[0], self._takes_zlib)
+            yield SendChunk(self._requested_chunks[0])
         if self._leave_request is not None:
             yield self._leave_request
 

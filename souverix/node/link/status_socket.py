@@ -13,7 +13,6 @@ import os
 import socket
 import struct
 from collections.abc import AsyncIterator, Callable
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -38,12 +37,12 @@ async def telling_status(
     def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if _user_of(writer.get_extra_info("socket")) in (0, os.geteuid()):
             is_in_order, message = status()
-            # Earlier releases know only the first line.
-            lines = (
-                [is_in_order, message[:MAX_MESSAGE_LENGTH]],
-                key_file and str(key_file.absolute()),
-            )
-            writer.write("".join(json.dumps(line) + "\n" for line in lines).encode())
+            fields = {
+                "is_in_order": is_in_order,
+                "message": message[:MAX_MESSAGE_LENGTH],
+                "key_file": key_file and str(key_file.absolute()),
+            }
+            writer.write(json.dumps(fields).encode() + b"\n")
         writer.close()
 
     with contextlib.ExitStack() as stack:
@@ -54,23 +53,24 @@ async def telling_status(
 
 def ask_agent(state_dir: Path) -> LinkStatus | None:
     """Returns what the agent of a state directory says. None: it gives no answer."""
-    lines = _ask(state_dir)
-    return LinkStatus(*lines[0]) if lines else None
+    answer = _ask(state_dir)
+    return LinkStatus(answer["is_in_order"], answer["message"]) if answer else None
 
 
 def ask_key_file(state_dir: Path) -> Path | None:
-    """Returns the file with the key of the agent's certificate. None: it has none, or does not tell."""
-    return next((Path(line) for line in _ask(state_dir)[1:2] if line), None)
+    """Returns the file with the key of the agent's certificate. None: it has none, or gives no answer."""
+    key_file = _ask(state_dir).get("key_file")
+    return Path(key_file) if key_file else None
 
 
-def _ask(state_dir: Path) -> list[Any]:
+def _ask(state_dir: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(ANSWER_TIMEOUT_S)
         connection.connect(_name(state_dir))
         if _user_of(connection) in (0, state_dir.stat().st_uid):
             with connection.makefile("rb") as answer:
-                return [json.loads(line) for line in islice(answer, 2)]
-    return []
+                return dict(json.loads(answer.readline()))
+    return {}
 
 
 def _name(state_dir: Path) -> str:

@@ -7,7 +7,6 @@ the ordinary back-off. Only durations are used, so the node's wall clock does no
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -24,8 +23,6 @@ POLL_S = 0.25
 JITTER = 0.1
 """Largest share by which a pause is shorter than the interval. It spreads nodes that were started together."""
 
-QUIET_S, QUIET_ROUND_TRIPS = 5.0, 4
-"""A controller of an earlier release cannot be asked. It has nothing more to send after a quiet time of this sum."""
 
 Renew = Callable[[float], Awaitable[float]]
 """Prepares the certificate for a pause, in seconds. Returns the pause, or a shorter one that the certificate outlasts.
@@ -53,25 +50,23 @@ class Visits:
     report: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self._link, self._now_s = self.connection.link, self.connection.clock.monotonic_s
+        self._link = self.connection.link
         #: Set from the welcome until the visit is complete, also while a broken link is dialled again.
         self._visiting = asyncio.Event()
-        self._can_ask = self._has_asked = False
+        self._has_asked = False
         self._pause_s = self.interval_s
-        #: Since when nothing is left to do on the present link.
-        self._idle_since_s = math.inf
 
-    def welcomed(self, welcome: nodelink_pb2.Welcome) -> None:
+    def welcomed(self) -> None:
         """Begins a visit, or continues it over a new link."""
-        self._can_ask, self._has_asked = welcome.takes_leave_requests, False
-        self._idle_since_s = math.inf
+        self._has_asked = False
         self._visiting.set()
 
     def answered(self, answer: nodelink_pb2.LeaveAnswer) -> None:
         """Leaves if the controller agrees, and the frames before its answer have brought no work."""
         has_asked, self._has_asked = self._has_asked, False
         if has_asked and answer.granted and self._is_idle():
-            self._leave()
+            self._visiting.clear()
+            self.connection.end_visit(self._pause_s)
 
     async def wait_for_visit(self) -> None:
         """Returns when the network may be used: at once, unless the agent is between two visits."""
@@ -98,11 +93,7 @@ class Visits:
             elif not has_reported:
                 has_reported = True
                 self.report()
-            if not self._is_idle():
-                self._idle_since_s = math.inf
-            elif not self._can_ask:
-                self._leave_if_quiet()
-            elif not self._has_asked:
+            if self._is_idle() and not self._has_asked:
                 self._has_asked = True
                 self._link.ask_to_leave(self._pause_s)
                 self.connection.wake_writer()
@@ -112,13 +103,3 @@ class Visits:
         link = self._link
         is_open = link.state in ESTABLISHED and link.state is not LinkState.RETURNING
         return is_open and not (link.has_unsent or self.is_working() or self.has_unconfirmed())
-
-    def _leave_if_quiet(self) -> None:
-        now_s = self._now_s()
-        self._idle_since_s = min(self._idle_since_s, now_s)
-        if now_s - self._idle_since_s >= QUIET_S + QUIET_ROUND_TRIPS * (self._link.rtt_s or 0.0):
-            self._leave()
-
-    def _leave(self) -> None:
-        self._visiting.clear()
-        self.connection.end_visit(self._pause_s)

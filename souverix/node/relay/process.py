@@ -29,7 +29,7 @@ from souverix.node.process import CHANCE, Stop, host_agent, run_on
 from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
-from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.relay.tunnels import RelayTunnels
 from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
@@ -67,7 +67,7 @@ async def run_relay(settings: Settings) -> None:
     async def run(state: StateDir, stop: Stop) -> None:
         state.claim(settings.node)
         file, content, telemetry = state.path / "relay.db", "the reports that it keeps", OFF
-        database = await open_when_writable(lambda: open_database(file, VERSIONS, content), stop)
+        database = await open_when_writable(lambda: open_database(file, SCHEMA, content), stop)
         if database is None:
             return
         try:

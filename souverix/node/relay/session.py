@@ -28,8 +28,6 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 MAX_BATCH_FRAMES = 1000
 """Most frames in one message, by the protocol."""
 
-MAX_BATCH_BYTES = 1024 * 1024
-"""Most bytes of frames in one message, if the controller takes no fragments. Only a single frame may exceed it."""
 
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 """Largest message in either direction: a batch of 1 MiB and its last frame, which may be as large."""
@@ -84,8 +82,8 @@ class AgentStream:
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller sends nothing more.
         self.is_over = False
-        #: Whether the agent takes fragments, and whether the controller has answered its hello.
-        self.takes_fragments = self.is_answered = False
+        #: Whether the controller has answered the agent's hello.
+        self.is_answered = False
         self._has_goodbye = False
         self._changed = asyncio.Event()
 
@@ -153,8 +151,7 @@ class RelaySession:
     ) -> None:
         self._wake = wake
         self._flow = flow or new_flow()
-        if welcome.HasField("resumption"):
-            self._flow.start(welcome.resumption.held)
+        self._flow.start(welcome.resumption.held)
         self.max_nodes = welcome.max_nodes
         self.silence_limit_s = span_s(welcome.silence_limit)
         self.heartbeat_s = min(
@@ -205,7 +202,6 @@ class RelaySession:
                 f"the relay carries {self.max_nodes} nodes, as many as its controller allows"
             )
         self._streams[index] = stream
-        stream.takes_fragments = hello.hello.HasField("resumption")
         self.send(index, hello)
         return index
 
@@ -270,17 +266,15 @@ class RelaySession:
             return flow.send(Request(deposit=self._deposits.popleft()), now_s)
         if not self._frames:
             return None
-        max_bytes = flow.fragment_bytes if flow.is_started else MAX_BATCH_BYTES
+        max_bytes = flow.fragment_bytes
         frames = list(self._frames.take(MAX_BATCH_FRAMES, max_bytes))
         self._last_indices = {frame.node for frame in frames}
         return flow.send(Request(requests={"requests": frames}), now_s)
 
     def _may_overtake(self, index: int) -> bool:
-        """Whether a heartbeat may be sent now. It must follow the hello. An agent that takes no fragments also needs it
-        to follow its other frames, because the answer tells it what has arrived.
-        """
+        """Whether a heartbeat may be sent now. It must follow the hello."""
         stream = self._streams.get(index)
-        if stream is not None and stream.takes_fragments and stream.is_answered:
+        if stream is not None and stream.is_answered:
             return True
         return not (
             index in self._frames or (self._flow.is_sending and index in self._last_indices)
@@ -350,8 +344,7 @@ class RelaySession:
         late = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
         for stream in {stream for batch in late for stream, _ in batch.pings}:
             self._keepalive_at_s = now_s + KEEPALIVE_S
-            if stream.takes_fragments:
-                stream.deliver_heartbeat_ack(0)
+            stream.deliver_heartbeat_ack(0)
 
     def _deliver(self, frame: relay_pb2.RelayedResponse) -> None:
         index = frame.node

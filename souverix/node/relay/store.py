@@ -23,7 +23,7 @@ MAX_STORED_AGE_S = 30 * 86_400
 MAX_WELCOMES = 100_000
 """Most nodes whose last welcome is stored: five times what a relay carries at once."""
 
-_KEPT = """
+SCHEMA = """
 CREATE TABLE kept (
     node    TEXT NOT NULL,
     source  TEXT NOT NULL,
@@ -33,21 +33,13 @@ CREATE TABLE kept (
     batch   BLOB NOT NULL,
     PRIMARY KEY (node, source)
 ) WITHOUT ROWID;
-"""
-
-VERSIONS = (
-    f"""
 CREATE TABLE relay (relay TEXT NOT NULL, source TEXT NOT NULL);
 CREATE TABLE welcome (
     node    TEXT PRIMARY KEY,
     source  TEXT NOT NULL,
     welcome BLOB NOT NULL
 ) WITHOUT ROWID;
-{_KEPT}""",
-    # Version 1 stored reports without signatures. No controller accepts them, and their agents still have them.
-    f"DROP TABLE kept; {_KEPT}",
-)
-"""The script for a new file, then the one that turns version 1 into version 2."""
+"""
 
 
 @dataclass(frozen=True, slots=True)

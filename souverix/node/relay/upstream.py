@@ -150,7 +150,6 @@ class Upstream:
             relay=self.relay,
             source=self.source,
             relay_version=AGENT_VERSION,
-            takes_tunnels=True,
             resumption=resumption_of(flow.reassembler),
         )
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):

@@ -187,10 +187,7 @@ class ConfigurationStore:
         Raises OSError, ValueError, SecretUnreadable.
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
-        try:
-            declared = json.loads(self._declared_file(name).read_bytes())
-        except FileNotFoundError:  # An earlier release has stored it.
-            declared = []
+        declared = json.loads(self._declared_file(name).read_bytes())
         return self.secrets.hidden(canonical, [*declared, self._last_encrypted])
 
     def _remember_declared(self, name: str, config: str) -> None:

@@ -27,7 +27,7 @@ def stored_agent_key(state_dir: Path) -> Ed25519PrivateKey | None:
     if not (state_dir / "agent.db").exists():
         return None
     with closing(open_to_read(state_dir)) as database:
-        rows = database.rows("SELECT private_key FROM node WHERE private_key IS NOT NULL")
+        rows = database.rows("SELECT private_key FROM node")
     return Ed25519PrivateKey.from_private_bytes(rows[0]["private_key"]) if rows else None
 
 
@@ -40,10 +40,9 @@ class Identity:
     def __init__(self, database: Database, node: str) -> None:
         self.node = node
         self._database = database
-        if not database.number("SELECT private_key IS NOT NULL FROM node WHERE node = ?", node):
+        if not database.number("SELECT count(*) FROM node WHERE node = ?", node):
             database.write(
-                "INSERT INTO node (node, source, private_key) VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
-                "SET private_key = excluded.private_key",
+                "INSERT INTO node (node, source, private_key) VALUES (?, ?, ?)",
                 node,
                 secrets.token_hex(SOURCE_BYTES),
                 Ed25519PrivateKey.generate().private_bytes_raw(),

@@ -3,6 +3,7 @@
 This module has the lock, the SQLite file and the schema. The modules identity, backlog and ledger read and write their
 own rows. Rows have the node as key, so that the nodes of a simulated fleet can share one file.
 
+    DIR/format                    version of the directory's format
     DIR/lock                      held while an agent runs
     DIR/agent.db                  identity, key, fence, backlog, ledger (SQLite, WAL, synchronous=FULL)
     DIR/attestation.key           key that signs the node's measurements, made when it is first needed
@@ -20,7 +21,7 @@ import fcntl
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -28,6 +29,7 @@ from typing import TypeVar
 from souverix.node.clock import first_set
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
+from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
 from souverix.trust.durable_files import make_private_directory
 
 T = TypeVar("T")
@@ -61,7 +63,7 @@ _SCHEMA = """
 CREATE TABLE node (
     node             TEXT PRIMARY KEY,
     source           TEXT NOT NULL,
-    private_key      BLOB,
+    private_key      BLOB NOT NULL,
     domain           TEXT NOT NULL DEFAULT '',
     fence            BLOB,
     frames_refused   INTEGER NOT NULL DEFAULT 0,
@@ -116,29 +118,6 @@ CREATE INDEX command_by_state ON command (node, state, acknowledged);
 """
 
 Row = sqlite3.Row
-
-_VERSIONS = (
-    _SCHEMA,
-    # Agents had no key in version 1. The first start makes one.
-    "ALTER TABLE node ADD COLUMN private_key BLOB;",
-    # Agents did not record policies in version 2.
-    "ALTER TABLE node ADD COLUMN policy TEXT; ALTER TABLE node ADD COLUMN policy_version TEXT;",
-    # Agents did not remember the firmware in version 3.
-    "ALTER TABLE node ADD COLUMN firmware_version TEXT;",
-    # Agents did not record in version 4 which program reached a controller.
-    "ALTER TABLE node ADD COLUMN linked_program TEXT;",
-    # Agents reported every state in version 5.
-    "ALTER TABLE node ADD COLUMN reported_state TEXT;",
-    # Agents took fences from relays in version 6. A forged one would keep the controller out for good.
-    "UPDATE node SET fence = NULL;",
-    # Agents did not remember their last good state in version 7.
-    "ALTER TABLE node ADD COLUMN known_good BLOB;",
-)
-"""The script for a new file, then those that turn each earlier version into the next.
-
-They may only add tables, and add or clear columns that can be empty: after a failed update, an earlier agent goes on
-with the file.
-"""
 
 
 class Database:
@@ -196,18 +175,14 @@ class Database:
             self._in_transaction = False
 
     def shrink(self) -> None:
-        """Shrink the file if much of it is free. A file of an earlier release is rewritten for this, once."""
+        """Shrink the file if much of it is free."""
         free_bytes = self.number("PRAGMA freelist_count") * self.number("PRAGMA page_size")
         if self._in_transaction or free_bytes < MIN_FREE_BYTES:
             return
-        if self.number("PRAGMA auto_vacuum") == _INCREMENTAL:
-            with _storage_failures():
-                # `executescript`, because `execute` takes a single step of a statement without columns, which frees one
-                # page only.
-                self._connection.executescript("PRAGMA incremental_vacuum")
-        else:
-            self.write(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
-            self.write("VACUUM")
+        with _storage_failures():
+            # `executescript`, because `execute` takes a single step of a statement without columns, which frees one
+            # page only.
+            self._connection.executescript("PRAGMA incremental_vacuum")
         self.rows("PRAGMA wal_checkpoint(TRUNCATE)")
         self.reserve()
 
@@ -246,8 +221,10 @@ class StateDir:
     @classmethod
     def open(cls, path: Path) -> StateDir:
         """Open `path`, and create it if it is missing. Raises StateDirUnusable, DiskUnwritable."""
+        check_state_format(path)
         try:
             make_private_directory(path)
+            STATE_FORMAT.mark(path)
             lock_fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise_if_disk_error(path, error)
@@ -256,7 +233,7 @@ class StateDir:
             ) from error
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            database = open_database(path / "agent.db", _VERSIONS, "its reports and its ledger")
+            database = open_database(path / "agent.db", _SCHEMA, "its reports and its ledger")
         except (BlockingIOError, StateDirUnusable, DiskUnwritable) as error:
             os.close(lock_fd)
             if not isinstance(error, BlockingIOError):
@@ -314,11 +291,10 @@ def raise_if_disk_error(file: Path, error: Exception) -> None:
         ) from error
 
 
-def open_database(file: Path, versions: Sequence[str], content: str) -> Database:
-    """Opens a database file, after creating or upgrading it. Raises StateDirUnusable, DiskUnwritable.
+def open_database(file: Path, schema: str, content: str) -> Database:
+    """Opens a database file, and creates it if it is missing. Raises StateDirUnusable, DiskUnwritable.
 
-    `versions` has the script for a new file, then those that turn each earlier version into the next. A file of a later
-    version is used as it is. `content` is what the file holds, for a person who must decide about it.
+    `schema` is the script for a new file. `content` is what the file holds, for a person who must decide about it.
     """
     try:
         with ExitStack() as on_error:
@@ -328,11 +304,9 @@ def open_database(file: Path, versions: Sequence[str], content: str) -> Database
             connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
-            version = connection.execute("PRAGMA user_version").fetchone()[0]
-            if version < len(versions):
-                script = " ".join(versions[version:]) if version else versions[0]
+            if not _has_schema(connection):
                 connection.executescript(
-                    f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {len(versions)}; COMMIT;"
+                    f"BEGIN IMMEDIATE; {schema} PRAGMA user_version = 1; COMMIT;"
                 )
             on_error.pop_all()
     except (sqlite3.Error, OSError) as error:
@@ -343,11 +317,12 @@ def open_database(file: Path, versions: Sequence[str], content: str) -> Database
     return Database(connection)
 
 
-def open_to_read(path: Path, *, any_version: bool = False) -> Database:
+def open_to_read(path: Path) -> Database:
     """Opens the database of a state directory for reading, even while an agent runs. Raises StateDirUnusable."""
     file = path / "agent.db"
     if not file.exists():
         raise StateDirUnusable(f"{path} is not a state directory: it holds no agent.db")
+    check_state_format(path)
     # Without a journal, the file is complete by itself, and any other mode would create one.
     mode = "mode=ro" if file.with_name(f"{file.name}-wal").exists() else "immutable=1"
     with ExitStack() as on_error:
@@ -355,15 +330,17 @@ def open_to_read(path: Path, *, any_version: bool = False) -> Database:
             connection = sqlite3.connect(f"{file.absolute().as_uri()}?{mode}", uri=True)
             on_error.callback(connection.close)
             connection.execute("PRAGMA query_only = ON")
-            version = connection.execute("PRAGMA user_version").fetchone()[0]
+            has_schema = _has_schema(connection)
         except sqlite3.Error as error:
             raise StateDirUnusable(f"{file} cannot be read: {error}") from error
-        if version < len(_VERSIONS) and not any_version:
-            raise StateDirUnusable(
-                f"{file} is of an earlier version: start the agent of this version, or use the program that wrote it"
-            )
+        if not has_schema:
+            raise StateDirUnusable(f"{file} is not initialized yet: start the agent")
         on_error.pop_all()
     return Database(connection)
+
+
+def _has_schema(connection: sqlite3.Connection) -> bool:
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
 def in_memory() -> Database:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from souverix.node.logs import set_up_logs
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, declared_in
@@ -34,9 +35,10 @@ POLL_S = 1.0
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Runs until it is stopped. Raises ValueError for wrong settings, OSError for unusable directories."""
+    """Runs until it is stopped. Raises ValueError for wrong settings, OSError and StateDirUnusable."""
     # Absolute, because updaters run in a directory of their own.
     settings_file, state_dir = (Path(each).absolute() for each in arguments[:2])
+    check_state_format(state_dir)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     signal.signal(
         signal.SIGINT, signal.SIG_IGN

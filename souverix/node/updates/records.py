@@ -3,9 +3,7 @@
 `target.json` says what a component should be: the agent writes it. `record.json` says what it is, and which updates
 were made: the updating process writes it. It is also the journal from which that process continues after a crash.
 
-An agent and an updating process of different versions read the same files, and the first versions refuse a field that
-they do not know. So each object begins with a table of its later fields, under the name of a field that follows. Those
-versions keep only the last value of a repeated name. Unlike a second file, this is written in one step.
+During a self-update, the agent and the updating process have different versions. So both ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -13,16 +11,16 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, get_type_hints
 
 from souverix.node.updates.file_states import MeasuredFiles
 from souverix.node.updates.states import State
 from souverix.settings.applications import REMOVALS, is_as_declared
 from souverix.settings.config_files import labels_among
-from souverix.settings.declaration import Rule, from_table
+from souverix.settings.declaration import Rule, from_table, split_annotation
 from souverix.trust.durable_files import write_durably
 
 T = TypeVar("T")
@@ -31,8 +29,7 @@ TARGET_FILE = "target.json"
 RECORD_FILE = "record.json"
 
 RESTART = "restart "
-"""Begins the command of a target that only restarts the component, which is like it already. This is no field of its
-own, because an agent and an updating process of different versions read the same files."""
+"""Begins the command of a target that only restarts the component, which is like it already."""
 
 RUNNING_FILE = "running"
 """Exists while an updater changes the component. It holds the id of the call."""
@@ -86,7 +83,7 @@ class Target:
     #: Digest of the version's content, "sha256:…": a file, or an image's manifest. Empty: the updater gets the content
     #: by itself.
     payload: _Digest = ""
-    #: None: no artifact declares the version, or the controller or the agent is of an earlier version.
+    #: None: no artifact declares the version.
     release: Release | None = None
     #: The configuration in canonical JSON; of finished updates only its digest, because it can be large. Empty: the
     #: component keeps the one that it has.
@@ -107,7 +104,6 @@ class Target:
     #: The components that change together, in their order. Empty: this one changes alone.
     group: tuple[str, ...] = ()
     #: Why the node must not go back from this version by itself. Empty: it may.
-    #: It is not in `release`, where earlier versions refuse a new field.
     no_way_back: str = ""
     #: The node's labels, for templates. None: not known, so those of the files in force stay.
     labels: dict[str, str] | None = None
@@ -197,7 +193,7 @@ class Measured:
     health: str = ""
     reason: str = ""
     values: dict[str, str] = field(default_factory=dict)
-    #: None: it has no templates, or the updating process is of a version that fills none.
+    #: None: it has no templates.
     files: MeasuredFiles | None = None
 
     def fits(self, target: Target) -> bool:
@@ -363,9 +359,9 @@ class Record:
     update: Update | None = None
     #: Summaries of the finished updates, the newest first.
     history: tuple[Update, ...] = ()
-    #: None: the updating process is of a version that verifies nothing.
+    #: None: not inspected yet.
     verification: Verification | None = None
-    #: The update that is SOAKING. It is not in `update`: others go on meanwhile, and earlier versions refuse its state.
+    #: The update that is SOAKING. It is not in `update`, because others go on meanwhile.
     soaking: Update | None = None
     #: The last attempt with whose target it was compared.
     compared_attempt: str = ""
@@ -394,23 +390,6 @@ class Record:
             return tried.key == target.key or (is_left_over and tried.is_same_change(target))
 
         return next((u for u in self.history if counts(u) and u.has_labels_of(target)), None)
-
-
-#: The fields that every version knows. Never add one.
-_FIRST_FIELDS: dict[type, str] = {
-    Target: "version payload config command standing config_name policy policy_version",
-    Measured: "version config health reason values",
-    Update: "target previous state reason start_us change_us interruptions",
-    Record: "measured problem compared_with update history",
-}
-
-
-class _RepeatedName(str):
-    """A name that a dictionary keeps beside an equal one."""
-
-    __slots__ = ()
-    __hash__ = object.__hash__
-    __eq__ = object.__eq__
 
 
 def last_releases(history: tuple[Update, ...]) -> list[Target]:
@@ -457,33 +436,30 @@ def encode_record(record: Target | Record) -> bytes:
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
     """Reads the content of a file. Raises ValueError, which names `file`, if it is damaged."""
-    table: Any = json.loads(content, object_pairs_hook=_with_later_fields)
+    table: Any = json.loads(content)
     if not isinstance(table, dict):
         raise ValueError(f"{file} holds no record")
-    return from_table(kind, table, f"{file}: ")
+    return from_table(kind, _without_unknown_fields(kind, table), f"{file}: ")
 
 
 def _table_of(value: Any) -> dict[str, Any]:
-    table = {each.name: getattr(value, each.name) for each in fields(value)}
-    first = _FIRST_FIELDS.get(type(value), "").split()
-    if not first:
-        return table
-    later = {name: table.pop(name) for name in [*table] if name not in first}
-    later = {name: each for name, each in later.items() if each != _default(value, name)}
-    return {_RepeatedName(first[0]): later, **table} if later else table
+    """Returns the fields of a dataclass that differ from their defaults."""
+    return {
+        declared.name: content
+        for declared in fields(value)
+        if (content := getattr(value, declared.name)) != declared.default
+    }
 
 
-def _default(value: Any, name: str) -> object:
-    return value.__dataclass_fields__[name].default
-
-
-def _with_later_fields(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Returns an object with those of its later fields that this version knows."""
-    table = dict(members)
-    if len(table) == len(members) or not isinstance(members[0][1], dict):
-        return table
-    kind = next(
-        (kind for kind, first in _FIRST_FIELDS.items() if {*first.split()} == {*table}), None
-    )
-    known = {each.name for each in fields(kind)} if kind else set()
-    return table | {name: value for name, value in members[0][1].items() if name in known}
+def _without_unknown_fields(hint: Any, value: Any) -> Any:
+    """Returns parsed JSON without the fields that the type `hint` does not declare, at any depth."""
+    kind, items, _ = split_annotation(hint)
+    if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
+        return {
+            name: _without_unknown_fields(declared, value[name])
+            for name, declared in get_type_hints(kind).items()
+            if name in value
+        }
+    if kind is tuple and isinstance(value, list):
+        return [_without_unknown_fields(items[0], item) for item in value]
+    return value

@@ -190,7 +190,8 @@ class WorkDirectory:
 def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
     """Copies the updaters' files from the agent's directory, at the first start with `work_dir`. Raises OSError.
 
-    Updaters keep the configuration in force and their way back there. Without them, components would be restarted.
+    They are there if the agent has run the updaters itself, before the service was enabled. They include the active
+    configuration and the rollback target. Without them, components would be restarted.
     """
     destination, temporary = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
     if destination.exists():

@@ -144,9 +144,7 @@ class Applier:
             restart = replace(base.without_terms(), command=f"{RESTART}{command}")
             update = await self._update(name, restart)
         if update is None:
-            raise UpdateFailed(
-                "the process that updates is older than the agent, and cannot restart components"
-            )
+            raise UpdateFailed(f"the updater service has not restarted {name}")
 
     def receive(self, desired: command_pb2.ApplyConfig) -> None:
         """Takes the desired state to which the node keeps from now on. Empty: none."""

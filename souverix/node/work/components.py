@@ -244,7 +244,7 @@ class Components:
                     return tried
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
-            # A process that was started with other settings, or is older, never looks at the component.
+            # A process that was started with other settings never looks at the component.
             is_seen = record != Record() or any(
                 each.update for each in map(self._complete_record, self.names)
             )
@@ -273,7 +273,7 @@ class Components:
         )
         if not self.is_used:
             return
-        state.takes_releases, state.main_component = True, self.main
+        state.main_component = self.main
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)

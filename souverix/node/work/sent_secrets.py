@@ -116,7 +116,7 @@ class SentSecrets:
                 sent[secret_id] = names, own
             else:
                 self._missing[text] = request.withheld_secrets.get(secret_id) or (
-                    f"the controller has not sent the secret {'.'.join(names)}: it must be upgraded, or this node has "
+                    f"the controller has not sent the secret {'.'.join(names)}: this node has "
                     f"more than {MAX_SECRETS} secrets, or more than {MAX_SECRET_BYTES // 1024} KiB of them"
                 )
         if sent and (tpm := self._tpm()):

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from souverix.agent.v1 import join_pb2
+from souverix.formats.data_directory import FORMAT_FILE
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.node.clock import first_set
 from souverix.node.errors import AgentError, StateDirUnusable
@@ -44,7 +45,7 @@ from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2
 
 #: What stays in the state directory.
-_KEPT: Final = frozenset({WIPE_FILE, "lock"})
+_KEPT: Final = frozenset({WIPE_FILE, FORMAT_FILE, "lock"})
 
 #: Pause between two questions for an order.
 ORDER_POLL_S = 30.0

@@ -13,10 +13,12 @@ import grpc
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.codec import ASPECTS
+from federation.sync.handshake import VERSIONS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import MemoryController
+from tests.sync_frames import Unpacker
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -28,6 +30,7 @@ class HostileChild:
         self.domain = domain
         self._channel = grpc.insecure_channel(address)
         self._requests: queue.Queue[sync_pb2.ConnectRequest | None] = queue.Queue()
+        self._unpacker = Unpacker()
         stub = sync_pb2_grpc.SyncServiceStub(self._channel)
         self._call = stub.Connect(iter(self._requests.get, None), timeout=DEADLINE_S)
 
@@ -45,8 +48,13 @@ class HostileChild:
 
     def frames(self) -> Iterator[sync_pb2.Frame]:
         """Yields the answers until the end of the stream."""
-        for response in self._call:
-            yield response.frame
+        while True:
+            while self._unpacker.frames:
+                yield self._unpacker.frames.popleft()
+            if (response := next(self._call, None)) is None:
+                return
+            if acknowledgement := self._unpacker.add(response.frame):
+                self.send(packet=acknowledgement.packet)
 
     def wait_for(self, kind: str) -> sync_pb2.Frame:
         """Returns the next frame of a kind. Raises `AssertionError` if the stream ends before."""
@@ -60,7 +68,7 @@ class HostileChild:
     def greet(self, **fields: Any) -> None:
         """Sends a handshake that is valid except for `fields`."""
         right: dict[str, Any] = {
-            "versions": [1],
+            "versions": VERSIONS,
             "controller": self.controller,
             "replica": "r1",
             "domain": self.domain,
@@ -78,24 +86,8 @@ class HostileChild:
         self.wait_for("have_positions")
 
     def send_runs(self, *runs: event_pb2.Run) -> None:
-        """Sends runs, each of a stream that is new in this session."""
-        self.send(
-            runs=sync_pb2.Runs(
-                interns=[
-                    sync_pb2.StreamIntern(index=index, stream=run.stream)
-                    for index, run in enumerate(runs)
-                ],
-                runs=[
-                    sync_pb2.InternedRun(
-                        stream_index=index,
-                        first_sequence=run.first_sequence,
-                        events=run.events,
-                        seal=run.seal,
-                    )
-                    for index, run in enumerate(runs)
-                ],
-            )
-        )
+        """Sends runs in one frame."""
+        self.send(runs=sync_pb2.Runs(runs=runs))
 
 
 class Forger:

@@ -309,7 +309,7 @@ def bound_site(stage: Stage) -> Stage:
     """The mine is cut off, and may neither change policies nor set versions alone."""
     stage.heal(MINE)
     stage.run(f"set authority {MINE} --autonomy isolated --reason unstaffed", REGION)
-    wait_until(lambda: "'binds': True" in str(stage.run(f"get domain {MINE}", MINE)), "limits")
+    wait_until(lambda: "unstaffed" in str(stage.run(f"get domain {MINE}", MINE)), "limits")
     stage.cut(MINE)
     return stage
 

@@ -103,7 +103,7 @@ def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None
     written = [
         data_dir,
         data_dir / "keys",
-        Path(config.values_dir or data_dir / "values"),
+        config.blob_directory,
         Path(config.log.archive_dir or data_dir / "archive"),
     ]
     ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)

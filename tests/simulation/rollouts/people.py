@@ -6,10 +6,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.layers.ranks import next_ranks, ranks_key, seen_rank
 from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.edits import is_aborted, order_after_action, order_after_edit
-from controller.fleet.rollout.history import attempts_of, in_progress
+from controller.fleet.rollout.edits import order_after_action, order_after_edit
+from controller.fleet.rollout.history import in_progress
 from controller.fleet.twin.node import find_node
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import (
@@ -158,7 +159,7 @@ class People:
             node_at = find_node(proposal, node.subject)
             if node_at is None or domain not in proposal.state.authority.records:
                 raise NotFound(f"{node.name} or {domain} is not known")
-            if in_progress(attempts_of(proposal, node_at.home.domain, node.subject).attempts):
+            if in_progress(attempts_in(proposal, node_at.home.domain, node.subject).attempts):
                 raise WrongState(f"{node.name} is being updated")
             if node_at.home.domain != domain:
                 move_node(proposal, node.subject, node_at.home.domain, domain, principal=PERSON)
@@ -222,7 +223,7 @@ class People:
 
         def write(proposal: Proposal) -> None:
             before = declaration_of(proposal, rollout.owner, rollout.subject)
-            if not before.order.first_rank or is_aborted(proposal, before):
+            if not before.order.first_rank or before.is_aborted:
                 return
             spec = rollout_pb2.RolloutSpec()
             spec.CopyFrom(before.spec)
@@ -252,7 +253,7 @@ class People:
         self, proposal: Proposal, rollout: Rollout, action: rollout_pb2.RolloutAction
     ) -> None:
         declaration = declaration_of(proposal, rollout.owner, rollout.subject)
-        if declaration.order.first_rank and not is_aborted(proposal, declaration):
+        if declaration.order.first_rank and not declaration.is_aborted:
             order = order_after_action(proposal, declaration, action, "", PERSON)
             proposal.write(rollout.owner, rollout.subject, ROLLOUT_ORDER, order, principal=PERSON)
             rollout.is_retried |= action == rollout_pb2.ROLLOUT_ACTION_RETRY

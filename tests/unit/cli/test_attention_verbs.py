@@ -42,9 +42,7 @@ def item(**fields: object) -> attention_pb2.AttentionItem:
 async def test_items_are_listed_with_cause_age_and_next_step(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    reply = attention_pb2.ListAttentionItemsResponse(
-        items=[item()], complete=True, left_out_count=7
-    )
+    reply = attention_pb2.ListAttentionItemsResponse(items=[item()], complete=True)
     controller.on(attention_pb2.ListAttentionItemsRequest, reply)
     address = await serve(controller)
     ran = await ctl("get", "attention", "--server", address)
@@ -55,7 +53,6 @@ async def test_items_are_listed_with_cause_age_and_next_step(
     ]  # fmt: skip
     assert line.endswith("souverixctl get drift n1")
     assert "drift score 5" in line
-    assert "7 items with lower scores" in ran.err
     (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
     assert (asked.domain, asked.include_subtree, asked.page_size) == ("", False, 20)
 

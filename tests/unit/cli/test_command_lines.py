@@ -67,11 +67,10 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
 
 
 def test_arguments_in_slow_tests() -> None:
-    # Programs of earlier releases have other commands.
     files = [
         path
         for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py")]
-        if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and "earlier_ctl" not in path.read_text()
+        if re.search(r"\bCtl\b|\bctl\(", path.read_text())
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100

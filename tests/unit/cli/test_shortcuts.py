@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import grpc
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -16,7 +15,7 @@ from souverix.cli.output.yaml_writer import emitted, written
 from souverix.cli.results import cells, rows_of
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ScriptedController, ctl
 
 WORDS = [
     "no",
@@ -92,28 +91,16 @@ def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.N
 @pytest.mark.parametrize(
     ("output", "views"),
     [
-        ("table", [node_pb2.NODE_VIEW_BASIC, node_pb2.NODE_VIEW_UNSPECIFIED]),
-        ("name", [node_pb2.NODE_VIEW_BASIC, node_pb2.NODE_VIEW_UNSPECIFIED]),
+        ("table", [node_pb2.NODE_VIEW_BASIC]),
+        ("name", [node_pb2.NODE_VIEW_BASIC]),
         *((output, [node_pb2.NODE_VIEW_UNSPECIFIED]) for output in ("wide", "csv", "yaml")),
     ],
 )
-async def test_tables_ask_for_the_basic_view_and_do_without_it_at_an_earlier_release(
+async def test_tables_ask_for_the_basic_view(
     serve: Serve, controller: ScriptedController, output: str, views: list[int]
 ) -> None:
-    refusals = [Fail(grpc.StatusCode.UNIMPLEMENTED, reason="FIELDS_UNKNOWN")] * (len(views) - 1)
     listed = node_pb2.ListNodesResponse(nodes=[{"name": "nodes/n1", "id": "n1"}])
-    controller.on(node_pb2.ListNodesRequest, *refusals, listed)
+    controller.on(node_pb2.ListNodesRequest, listed)
     ran = await ctl("get", "nodes", "-o", output, "--server", await serve(controller))
     assert "n1" in ran.out
     assert [each.view for each in controller.requests(node_pb2.ListNodesRequest)] == views
-
-
-async def test_an_earlier_controller_selects_nodes_by_phase_for_a_change(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    refusal = Fail(grpc.StatusCode.UNIMPLEMENTED, reason="FIELDS_UNKNOWN")
-    controller.on(node_pb2.ListNodesRequest, refusal, node_pb2.ListNodesResponse())
-    asked = ("set", "lifecycle", "quarantine", "--filter", "phase = ACTIVE")
-    await ctl(*asked, "--server", await serve(controller))
-    sent = controller.requests(node_pb2.ListNodesRequest)
-    assert [each.for_change for each in sent] == [True, False]

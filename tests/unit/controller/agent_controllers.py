@@ -68,7 +68,6 @@ class Directory:
             connectivity=CONNECTIVITY,
             tls=tls,
             access=AccessSection("off"),
-            values_dir=str(self.path / "values"),
         )
         controller = Controller(
             config, self.signer, FEATURES, scripted=ScriptedLinks(), certificates=self.certificates

@@ -35,7 +35,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.rules.bounds import KnownInvalidations
-from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import facts_pb2
@@ -312,7 +312,7 @@ class Controller:
             level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
             controller=controller,
             public_key=(signer or Ed25519Signer.generate()).public_key if controller else b"",
-            autonomy=autonomy,
+            autonomy=autonomy or full_autonomy(),
         )
         await self.submit(
             lambda proposal: declare_domain(

@@ -23,9 +23,11 @@ from controller.config.upstream import SyncSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from controller.scheduling.tasks import cancel_and_wait
+from federation.sync.handshake import VERSIONS
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import domain_pb2
 from tests.processes import free_port
+from tests.sync_frames import Unpacker
 from tests.unit.controller.harness import Controller, as_caller
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -147,6 +149,7 @@ class PlayedChild:
     def __init__(self, place: Controller, controller: str, domain: str) -> None:
         self.place = place
         self.call = sync_pb2_grpc.SyncServiceStub(place.channel).Connect()
+        self._unpacker = Unpacker()
         self.controller = controller
         self.domain = domain
 
@@ -156,7 +159,7 @@ class PlayedChild:
     async def greet(self, *, credit_bytes: int = 1 << 20, **fields: Any) -> None:
         """Sends the handshake."""
         fields = {
-            "versions": [1],
+            "versions": VERSIONS,
             "controller": self.controller,
             "domain": self.domain,
             "credit_bytes": credit_bytes,
@@ -188,10 +191,14 @@ class PlayedChild:
         """Returns the next frame of a kind. Skips others."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
+                while self._unpacker.frames:
+                    if (frame := self._unpacker.frames.popleft()).WhichOneof("kind") == kind:
+                        return getattr(frame, kind)
                 response = await self.call.read()
                 assert response is not grpc.aio.EOF, f"the call ended before a {kind} came"
-                if response.frame.WhichOneof("kind") == kind:
-                    return getattr(response.frame, kind)
+                if acknowledgement := self._unpacker.add(response.frame):
+                    with contextlib.suppress(asyncio.InvalidStateError):  # The call may have ended.
+                        await self.send(packet=acknowledgement.packet)
 
     async def ended(self) -> bool:
         """Waits until the other side has ended the call."""

@@ -1,4 +1,4 @@
-"""No value in the log breaks a list or a page, whether an earlier release or another controller wrote it."""
+"""No value in the log breaks a list or a page, whichever controller wrote it."""
 
 from __future__ import annotations
 

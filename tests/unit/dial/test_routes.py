@@ -75,9 +75,8 @@ def test_an_overloaded_controller_is_not_dialled_by_a_second_way() -> None:
     assert starts(history, [A6, A, PROXIED], 31) == [(0, A), (OTHER_WAY_DELAY_S, A6)]
 
 
-@pytest.mark.parametrize(("proxy_first", "first"), [(False, A), (True, PROXIED)])
-def test_the_way_of_the_earlier_release_comes_first(proxy_first: bool, first: Route) -> None:
-    assert History(proxy_first).ordered([A, PROXIED])[0] == first
+def test_the_direct_route_comes_before_the_proxy() -> None:
+    assert History().ordered([PROXIED, A])[0] == A
 
 
 def test_refusals_of_standbys_do_not_move_a_caller_to_the_proxy() -> None:

@@ -180,7 +180,7 @@ class Side:
         """Kinds of the frames sent, in order."""
         return [frame.WhichOneof("kind") or "none" for frame in self.sent]
 
-    def runs_sent(self) -> list[sync_pb2.InternedRun]:
+    def runs_sent(self) -> list[event_pb2.Run]:
         """Runs sent, in order."""
         return [run for frame in self.sent for run in frame.runs.runs]
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from federation.errors import PeerError
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.acknowledgement import Acknowledgements
-from federation.sync.inbox import Inbox
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.settings import PeerRole
@@ -38,8 +36,7 @@ def towards_the_root(region: MemoryController, *, keeps_values: bool = False) ->
     scope = LinkScope(state, "region-a", "region-a-control", PeerRole.PARENT)
     scope.peer_domain = ROOT
     outbox = Outbox(state, scope.is_sent, 0, 1 << 20)
-    inbox = Inbox(scope)
-    return Acknowledgements(state, "region-a", scope, outbox, inbox, keeps_values=keeps_values)
+    return Acknowledgements(state, "region-a", scope, outbox, keeps_values=keeps_values)
 
 
 def ack(stream: StreamId, sequence: int, durable_at: str = ROOT) -> sync_pb2.Ack:
@@ -67,12 +64,6 @@ def test_acknowledgement_of_a_higher_level_is_not_the_peers(
     both = towards_the_root(region)
     assert both.take(ack(own, 2, durable_at="higher"), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {}
-
-
-def test_stream_number_that_was_never_used_is_refused(region: MemoryController) -> None:
-    numbered = sync_pb2.Ack(durable_at=ROOT, streams=[sync_pb2.StreamAck(stream_index=7)])
-    with pytest.raises(PeerError, match="number 7"):
-        towards_the_root(region).take(numbered, ROOT, NOW_MS)
 
 
 def test_debt_shrinks_with_what_is_acknowledged(region: MemoryController, own: StreamId) -> None:

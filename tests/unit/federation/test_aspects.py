@@ -95,11 +95,6 @@ def test_released_aspects_are_treated_as_they_were() -> None:
     assert meaning_of(ASPECTS[name] for name in RELEASED_NAMES) == RELEASED["meaning"]
 
 
-def test_old_deletions_cover_no_further_aspect() -> None:
-    covered = with_deletion(aspect_pb2.DELETION_ALWAYS_CONFLICTS)
-    assert sorted(covered) == RELEASED["in_every_deletion"]
-
-
 def test_an_aspect_reads_its_value(root: MemoryController) -> None:
     key, spec = Key(ROOT, "policies/p", POLICY), policy_pb2.PolicySpec(version="1")
     assert POLICY.read(root.state, ROOT, "policies/p") is key.read(root.state) is None

@@ -8,7 +8,7 @@ from federation.errors import AuthorityError, OutOfReach, WrongState
 from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Origin
-from federation.rules.authority import AuthorityTable, Permission, Placement, next_record
+from federation.rules.authority import AuthorityTable, Placement, next_record
 from souverix.v1 import authority_pb2
 
 #: domain -> (parent, controller)
@@ -136,12 +136,11 @@ def decide(
     made: AuthorityTable,
     controller: str,
     domain: str,
-    permission: Permission = Permission.POLICIES,
     *,
     link_up: bool,
 ) -> Placement:
     own = made.domain_served_by(controller) or ""
-    return made.decide_write(controller, own, domain, permission, link_up=link_up).place
+    return made.decide_write(controller, own, domain, link_up=link_up).place
 
 
 @pytest.mark.parametrize("link_up", [True, False])
@@ -161,32 +160,13 @@ def test_others_pass_a_write_on_while_the_link_is_up(controller: str, domain: st
     autonomous = record(table().domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
     assert decide(made, controller, domain, link_up=True) is Placement.FORWARD
-    assert (
-        made.decide_write(controller, "x", domain, Permission.POLICIES, link_up=True).master
-        == TREE[domain][1]
-    )
+    assert made.decide_write(controller, "x", domain, link_up=True).master == TREE[domain][1]
 
 
 def autonomy(granted: bool) -> authority_pb2.Autonomy:
     return authority_pb2.Autonomy(
         can_operate_isolated=granted, can_modify_policies=granted, can_deploy_versions=granted
     )
-
-
-@pytest.mark.parametrize("permission", list(Permission))
-def test_autonomy_allows_what_it_grants_and_nothing_else(permission: Permission) -> None:
-    for granted in Permission:
-        grant = authority_pb2.Autonomy()
-        setattr(grant, granted.value, True)
-        made = table(record("region-a", autonomy=grant))
-        if granted is permission:
-            place = decide(made, "region-a-control", "edge-a1", permission, link_up=False)
-            assert place is Placement.LOCAL_UNCONFIRMED
-        else:
-            with pytest.raises(AuthorityError) as refused:
-                decide(made, "region-a-control", "edge-a1", permission, link_up=False)
-            assert refused.value.metadata["permission"] == permission.value
-            assert refused.value.metadata["master"] == "edge-a1-control"
 
 
 @pytest.mark.parametrize("domain", ["global", "region-b"])
@@ -196,18 +176,10 @@ def test_autonomy_reaches_no_further_than_the_own_subtree(domain: str) -> None:
         decide(made, "region-a-control", domain, link_up=False)
 
 
-def test_autonomy_of_the_governed_domain_does_not_count_for_the_writer() -> None:
-    made = table(record("edge-a1", autonomy=autonomy(True)))
-    with pytest.raises(AuthorityError):
-        decide(made, "region-a-control", "edge-a1", link_up=False)
-
-
 def test_domain_without_a_record_takes_no_writes() -> None:
     for link_up in (True, False):
         with pytest.raises(AuthorityError, match="no authority record"):
-            table().decide_write(
-                "edge-a1-control", "edge-a1", "nowhere", Permission.OPERATE, link_up=link_up
-            )
+            table().decide_write("edge-a1-control", "edge-a1", "nowhere", link_up=link_up)
 
 
 def test_master_that_is_to_hand_over_writes_no_more() -> None:
@@ -217,11 +189,10 @@ def test_master_that_is_to_hand_over_writes_no_more() -> None:
             decide(made, "edge-a1-control", "edge-a1", link_up=link_up)
 
 
-def test_next_master_writes_only_once_its_record_is_in_force() -> None:
+def test_next_master_writes_as_master_only_once_its_record_is_in_force() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
     assert decide(made, "region-a-control", "edge-a1", link_up=True) is Placement.FORWARD
-    with pytest.raises(AuthorityError):
-        decide(made, "region-a-control", "edge-a1", link_up=False)
+    assert decide(made, "region-a-control", "edge-a1", link_up=False) is Placement.LOCAL_UNCONFIRMED
 
 
 # The next record.

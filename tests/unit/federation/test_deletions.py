@@ -11,11 +11,10 @@ import pytest
 import souverix.v1
 from controller.fleet.facts import exists as is_there
 from federation.events import aspects
-from federation.events.aspects import DRIFT_WAIVER, LIFECYCLE, ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER
-from federation.events.codec import ASPECTS, encode_event
-from federation.events.identifiers import Aspect, Key
+from federation.events.aspects import LIFECYCLE, ROLE_BINDING, ROLLOUT
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Key
 from federation.state.deletions import VALUES
-from federation.writes import proposal as proposal_module
 from federation.writes.due_records import confirm
 from federation.writes.lost_changes import show_lost_changes
 from federation.writes.transfers import authority_key, transfer
@@ -221,25 +220,6 @@ def test_a_deletion_that_has_seen_everything_is_no_conflict(pair: Pair, key: Key
     write(root, created(pair, key), facts_pb2.Existence(exists=False))
     meet(root, zone)
     assert not root.state.conflicts.open_keys
-
-
-@pytest.mark.parametrize("aspect", [ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER, DRIFT_WAIVER])
-def test_a_deletion_of_an_earlier_release_does_not_become_a_conflict(
-    pair: Pair, aspect: Aspect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    root, zone = pair
-    existence = created(pair, next(key for key in KEYS if key.aspect == aspect))
-
-    def without_seen_values(*arguments: Any, **fields: Any) -> bytes:
-        return encode_event(*arguments, **fields | {"deletes": None})
-
-    with monkeypatch.context() as patched:
-        patched.setattr(proposal_module, "encode_event", without_seen_values)
-        write(root, existence, facts_pb2.Existence(exists=False))
-    meet(root, zone)
-    for state in (root.state, zone.state, zone.replayed()):
-        assert not state.lost_changes
-        assert len(state.siblings(existence)) == 1
 
 
 def test_what_a_controller_makes_of_reports_does_not_bring_a_deleted_node_back(pair: Pair) -> None:

@@ -137,7 +137,7 @@ def test_two_claims_are_not_judged_in_one_commit(
     assert root.submit(lambda p: (receive_on_link(p, scope, run), p.full)) == (Receipt.TAKEN, True)
 
 
-def test_a_loser_that_an_earlier_release_has_stored_is_not_passed_on(
+def test_a_loser_that_is_already_stored_is_not_passed_on(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     declare_staging(a)

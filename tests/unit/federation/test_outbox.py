@@ -83,9 +83,9 @@ def commits_from(
     return controller.commits[reading.first_offset : reading.first_offset + count]
 
 
-def spans(outbox: Outbox, runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
+def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
     return [
-        (outbox.interned[run.stream_index], run.first_sequence, run.seal.sequence)
+        (stream_from_message(run.stream), run.first_sequence, run.seal.sequence)
         for run in runs.runs
     ]
 
@@ -97,7 +97,7 @@ def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
         assert size == sum(len(e) for run in runs.runs for e in run.events)
         for run in runs.runs:
             assert run.seal.sequence == run.first_sequence + len(run.events) - 1
-            stream = outbox.interned[run.stream_index]
+            stream = stream_from_message(run.stream)
             found.append((stream, run.first_sequence, run.seal.sequence))
     return found
 
@@ -171,31 +171,6 @@ def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> No
     assert [len(runs.runs) for runs, _ in frames(outbox)] == [MAX_RUNS_PER_FRAME, 1]
 
 
-def test_streams_are_named_in_full_once_and_by_number_after(region: MemoryController) -> None:
-    write_node(region)
-    outbox = outbox_of(region)
-    drained(region, outbox)
-    write_node(region)
-    reading = outbox.next_reading()
-    assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
-    [(runs, _)] = frames(outbox)
-    assert list(runs.interns) == []
-    assert outbox.interned[runs.runs[0].stream_index] == state_of(region)
-
-
-def test_first_use_of_a_number_names_its_stream(region: MemoryController) -> None:
-    write_node(region)
-    outbox = outbox_of(region)
-    reading = outbox.next_reading()
-    assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
-    [(runs, _)] = frames(outbox)
-    [intern] = runs.interns
-    assert isinstance(intern, sync_pb2.StreamIntern)
-    assert stream_from_message(intern.stream) == state_of(region)
-
-
 def overtaken(region: MemoryController) -> None:
     """Fifteen state events in as many commits, and a control event among the last of them."""
     for _ in range(10):
@@ -216,7 +191,7 @@ def test_control_overtakes_what_lies_before_it(
         if reading is not None:
             outbox.take(reading, commits_from(region, reading, count=3))
         while (frame := outbox.next_frame(LEAD_BYTES)) is not None:
-            order += spans(outbox, frame[0].runs)
+            order += spans(frame[0].runs)
     assert order[0] == (control_of(region), 1, 1)
     assert [span for stream, *span in order if stream.lane is Lane.CONTROL] == [[1, 1]]
     numbers = [
@@ -247,7 +222,7 @@ def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) 
     assert outbox.next_frame(LEAD_BYTES) is None
     lead = outbox.next_frame(LEAD_BYTES - 1)
     assert lead is not None
-    assert spans(outbox, lead[0].runs) == [(state_of(region), 1, 3)]
+    assert spans(lead[0].runs) == [(state_of(region), 1, 3)]
 
 
 def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryController) -> None:
@@ -265,7 +240,7 @@ def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryControl
     assert outbox.take(reading, commits_from(region, reading))
     frame = outbox.next_frame(LEAD_BYTES)
     assert frame is not None
-    assert spans(outbox, frame[0].runs) == [(control_of(region), 1, 1)]
+    assert spans(frame[0].runs) == [(control_of(region), 1, 1)]
 
 
 def test_backlog_leaves_room_while_control_is_live(region: MemoryController) -> None:
@@ -288,7 +263,7 @@ def test_joined_run_is_cut_at_its_seals_while_control_is_live(region: MemoryCont
     outbox.take(reading, commits_from(region, reading)[:-1])
     parts = []
     while (part := outbox.next_frame(0, control_is_live=True)) is not None:
-        parts += spans(outbox, part[0].runs)
+        parts += spans(part[0].runs)
         [run] = part[0].runs.runs
         sealed = [r for commit in region.commits for r in commit.runs if r.seal == run.seal]
         assert sealed
@@ -306,17 +281,6 @@ def test_control_of_before_the_session_does_not_count_as_live(region: MemoryCont
         live.append(outbox.take(reading, commits_from(region, reading, count=3)))
         outbox.next_frame(LEAD_BYTES)
     assert not any(live)
-
-
-def test_streams_are_numbered_in_the_order_in_which_they_go_out(region: MemoryController) -> None:
-    overtaken(region)
-    outbox = outbox_of(region)
-    while (reading := outbox.next_reading()) is not None:
-        outbox.take(reading, commits_from(region, reading, count=3))
-        for runs, _ in frames(outbox, LEAD_BYTES):
-            for intern in runs.interns:
-                assert outbox.interned[intern.index] == stream_from_message(intern.stream)
-    assert outbox.interned == [control_of(region), state_of(region)]
 
 
 def test_only_wanted_streams_go_out(region: MemoryController) -> None:

@@ -14,7 +14,7 @@ from federation.state.state import State
 from federation.storage.retention import Superseded, may_shorten, shorten
 from federation.sync.fork_search import PeerPosition, holds
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
-from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, read_on
 from tests.unit.federation.session_wire import connected
@@ -157,19 +157,6 @@ def test_only_who_has_a_say_may_leave_events_out(
     assert region.last_applied is not None
     assert region.last_applied.quarantined == [(reports_of(root), EVENTS_REMOVED)]
     assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.TAKEN
-
-
-def test_a_peer_of_an_earlier_release_is_told_why_it_gets_nothing(
-    root: MemoryController, region: MemoryController, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for number in range(5):
-        report(region, f"v{number}")
-    keep_days(region, 1)
-    monkeypatch.setattr("federation.sync.handshake.VERSIONS", (1,))
-    below, _ = connected(region, root)
-    assert below.closed is not None
-    assert below.closed.reason == sync_pb2.GOODBYE_REASON_VERSION
-    assert "upgrade it" in below.closed.message
 
 
 @pytest.mark.parametrize("written_after_the_restore", [False, True])

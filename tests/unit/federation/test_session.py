@@ -233,8 +233,7 @@ def test_child_that_brings_events_of_a_domain_above_is_sent_away(root: MemoryCon
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     region.write_policy("global", "intruding")
-    intern = sync_pb2.StreamIntern(index=0, stream=region.commits[-1].runs[0].stream)
-    runs = sync_pb2.Runs(interns=[intern], runs=[sync_pb2.InternedRun(stream_index=0)])
+    runs = sync_pb2.Runs(runs=region.commits[-1].runs[:1])
 
     above.take(sync_pb2.Frame(runs=runs))
 

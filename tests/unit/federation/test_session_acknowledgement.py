@@ -5,11 +5,16 @@ from __future__ import annotations
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.credit import MAX_CREDIT_BYTES
-from federation.sync.handshake import CREDIT_BYTES
+from federation.sync.handshake import CREDIT_BYTES, VERSIONS
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import observation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened, write_node
+from tests.unit.federation.session_wire import connected, exchange, opened
+
+
+def write_large_policy(region: MemoryController) -> None:
+    """Only control events may use all of the credit."""
+    region.write_policy("region-a", "x" * 100_000)
 
 
 def test_no_more_is_sent_than_the_peer_gave_credit_for(root: MemoryController) -> None:
@@ -17,19 +22,19 @@ def test_no_more_is_sent_than_the_peer_gave_credit_for(root: MemoryController) -
     below, above = connected(region, root)
     above.holds_ingests = True
     for _ in range(40):
-        write_node(region, "region-a", size=100_000)
+        write_large_policy(region)
     below.wake()
     exchange(below, above)
 
     in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
     assert CREDIT_BYTES <= in_flight < CREDIT_BYTES + 256 * 1024
-    assert root.state.received(StreamId("region-a", region.identity.origin, Lane.STATE)) == 0
+    assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 0
 
     above.holds_ingests = False
     for effect in above.held:
         above.ingest(effect)
     exchange(below, above)
-    assert root.state.received(StreamId("region-a", region.identity.origin, Lane.STATE)) == 40
+    assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 40
     assert below.session.is_in_sync
 
 
@@ -41,7 +46,7 @@ def test_peer_that_sends_more_than_it_was_given_credit_for_is_sent_away(
     above.holds_ingests = True
     below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Nobody gave it that.
     for _ in range(40):
-        write_node(region, "region-a", size=100_000)
+        write_large_policy(region)
     below.wake()
     exchange(below, above)
     assert above.closed is not None
@@ -54,7 +59,7 @@ def test_credit_without_measure_is_cut(root: MemoryController) -> None:
     below, _ = connected(region, root)
     below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 62)))
     for _ in range(200):
-        write_node(region, "region-a", size=100_000)
+        write_large_policy(region)
     below.wake()
     in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
     assert MAX_CREDIT_BYTES <= in_flight < MAX_CREDIT_BYTES + 256 * 1024
@@ -97,7 +102,7 @@ def test_position_beyond_what_was_written_acknowledges_nothing(
     region.write_policy("region-a", "v1")
     below, above = opened(region, root)
     below.outgoing.clear()
-    hello = sync_pb2.Hello(versions=[1], controller=root.name, domain=ROOT, credit_bytes=1000)
+    hello = sync_pb2.Hello(versions=VERSIONS, controller=root.name, domain=ROOT, credit_bytes=1000)
     below.take(sync_pb2.Frame(hello=hello))
     below.take(sync_pb2.Frame(have_digests=sync_pb2.HaveDigests(last=True)))
     ahead = sync_pb2.StreamPosition(stream=region.commits[-1].runs[0].stream, sequence=99)
@@ -191,11 +196,11 @@ def test_acknowledgements_of_higher_levels_are_paged(root: MemoryController) -> 
     assert [len(frame.ack.streams) for frame in above.sent] == [1000, 1000, 501]
 
 
-def test_acknowledgement_of_an_unknown_stream_number_ends_the_session(
+def test_acknowledgement_of_an_unnamed_stream_ends_the_session(
     root: MemoryController, region: MemoryController
 ) -> None:
     below, _ = connected(region, root)
-    ack = sync_pb2.Ack(durable_at=ROOT, streams=[sync_pb2.StreamAck(stream_index=77, sequence=1)])
+    ack = sync_pb2.Ack(durable_at=ROOT, streams=[sync_pb2.StreamAck(sequence=1)])
     below.take(sync_pb2.Frame(ack=ack))
     assert below.closed is not None
     assert below.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR

@@ -93,10 +93,10 @@ def assert_out_of_place(side: Side, kind: str) -> None:
     assert side.kinds_sent()[-1] == "goodbye"
 
 
-def test_runs_under_a_number_never_named_end_the_session(root: MemoryController) -> None:
+def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
-    runs = sync_pb2.Runs(runs=[sync_pb2.InternedRun(stream_index=5)])
+    runs = sync_pb2.Runs(runs=[event_pb2.Run()])
     above.take(sync_pb2.Frame(runs=runs))
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR

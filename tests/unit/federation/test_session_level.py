@@ -74,7 +74,7 @@ def test_a_peers_clock_that_was_set_back_shows_at_once(root: MemoryController) -
     true_ms, region.now_ms = region.now_ms, region.now_ms + 86_400_000
     _, above = connected(region, root)
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms + 86_400_000
-    heartbeat = sync_pb2.Heartbeat(clock=stamp_of(true_ms))
+    heartbeat = sync_pb2.Heartbeat(clock=stamp_of(true_ms), pong_ms=root.now_ms)
     above.take(sync_pb2.Frame(heartbeat=heartbeat))
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms
 

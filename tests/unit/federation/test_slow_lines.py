@@ -188,16 +188,6 @@ def test_a_large_frame_of_the_driver_arrives_and_small_ones_overtake_it(
     assert (line.above.passed, line.sessions) == (frames[::-1], 1)
 
 
-def test_a_parent_that_takes_no_packets_gets_whole_frames(
-    root: MemoryController, region: MemoryController
-) -> None:
-    last = write_noise(region, 20, 1, 2000)
-    line = SlowLine(region, root, *FAST, path_of=None)
-    line.run_until(lambda: root.state.winner(last), 5)
-    assert not any(run.HasField("stream") for run in line.below.runs_sent())
-    assert line.sessions == 1
-
-
 def test_the_peer_knows_while_a_backlog_is_on_its_way(
     root: MemoryController, region: MemoryController
 ) -> None:

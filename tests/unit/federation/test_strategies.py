@@ -181,7 +181,7 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
         assert not write.event().last_write_wins
 
 
-def test_a_record_of_an_earlier_release_says_why_its_winner_won() -> None:
+def test_a_record_without_a_strategy_says_why_its_winner_won() -> None:
     master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
     in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
     assert win_reason_of([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS

@@ -124,13 +124,6 @@ def test_the_goodbye_does_not_wait_for_the_window_or_for_a_backlog() -> None:
     assert [frame for each in packets for frame in receiver.unpack(each.packet, 0)] == last
 
 
-def test_without_packets_frames_come_out_whole_and_in_order() -> None:
-    transport, frames = Transport(None), [frame_of(kind, 50_000) for kind in KINDS]
-    for frame in frames:
-        transport.put(frame, is_backlog=True)
-    assert list(iter(lambda: transport.next_frame(0), None)) == frames
-
-
 @pytest.mark.parametrize(
     ("frame", "count"),
     [(HEARTBEAT, MAX_WAITING_FRAMES), (frame_of("chunk", MAX_WAITING_BYTES // 64 - 100), 64)],
@@ -139,10 +132,11 @@ def test_without_packets_frames_come_out_whole_and_in_order() -> None:
 def test_more_than_the_bound_is_refused_until_some_were_sent(
     frame: sync_pb2.Frame, count: int
 ) -> None:
-    transport = Transport(None)
+    transport, receiver = pair()
     for _ in range(count):
         transport.put(frame)
     with pytest.raises(PeerTooSlow, match="too slowly"):
         transport.put(frame)
-    transport.next_frame(0)
+    while not carry(transport, receiver, packets=1):
+        pass
     transport.put(frame)

@@ -25,11 +25,17 @@ from souverix.formats.backup.keys import (
     parse_recipient,
     read_key,
 )
-from souverix.formats.backup.layout import PIECE_BYTES, BackupEncrypted, BackupRefused, file_name
+from souverix.formats.backup.layout import (
+    FORMAT_VERSION,
+    PIECE_BYTES,
+    BackupEncrypted,
+    BackupRefused,
+    file_name,
+)
 from souverix.formats.backup.reader import BackupReader
 from souverix.formats.backup.writer import BackupWriter
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.keys import EncryptionKey, to_pem
+from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup
 
 BLOB = b"blob" * 100
@@ -42,8 +48,10 @@ MEMBERS = {
 KEY, SECOND_KEY = EncryptionKey.generate(), EncryptionKey.generate()
 
 
-def written() -> bytes:
-    manifest = Backup(controller="region-a-control", replica="r1", commits=7)
+def written(format_version: int = FORMAT_VERSION) -> bytes:
+    manifest = Backup(
+        controller="region-a-control", replica="r1", commits=7, format_version=format_version
+    )
     manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
     writer = BackupWriter(manifest)
     data = writer.begin()
@@ -117,16 +125,15 @@ def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path)
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_keys_are_written_as_age_writes_them_and_the_earlier_forms_mean_the_same(
+def test_keys_are_written_as_age_writes_them(
     raw: bytes,
 ) -> None:
     key = EncryptionKey.from_private_bytes(raw)
     public = key.public_key().public_bytes_raw()
     recipient = str(pyrage.x25519.Identity.from_str(identity_of(key)).to_public())
     assert format_recipient(public) == recipient
-    assert parse_recipient(recipient) == parse_recipient(public.hex()) == public
-    for data in (key_file(key), to_pem(key)):
-        assert read_key(data).public_key() == key.public_key()
+    assert parse_recipient(recipient) == public
+    assert read_key(key_file(key)).public_key() == key.public_key()
 
 
 def test_what_is_no_key_is_refused() -> None:
@@ -177,11 +184,6 @@ def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged()
             read(data, KEY)
 
 
-def test_a_backup_in_the_former_format_is_named() -> None:
-    with pytest.raises(BackupRefused, match="format of an earlier release"):
-        read(b"SVXBACKUP1\n" + bytes(100), KEY)
-
-
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
 def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> None:
     for at in range(0, len(data) - 1024, len(data) // 101):
@@ -210,3 +212,9 @@ def test_other_files_are_refused() -> None:
 def test_a_manifest_that_is_no_text_is_refused() -> None:
     with pytest.raises(BackupRefused, match="its manifest cannot be read"):
         BackupReader(io.BytesIO(PLAIN.replace(b"region-a", b"\xffegion-a", 1)))
+
+
+@pytest.mark.parametrize("version", [0, FORMAT_VERSION + 1])
+def test_a_backup_of_another_format_is_refused(version: int) -> None:
+    with pytest.raises(BackupRefused, match=f"has format {version}, .* take a new backup"):
+        read(written(version), KEY)

@@ -19,6 +19,7 @@ from souverix.formats.bundle.layout import (
     MAGIC,
     MAX_CONTENT_BYTES,
     MAX_MANIFEST_BYTES,
+    VERSION,
     header,
 )
 from souverix.internal.v1 import bundle_pb2
@@ -69,8 +70,9 @@ def test_what_is_no_bundle_is_called_so(export: Export, data: bytes) -> None:
     assert reason_of(export, b"PK\x03\x04" + data) is Reason.NOT_A_BUNDLE
 
 
-def test_another_version_is_not_guessed_at(export: Export, data: bytes) -> None:
-    other = data[: len(MAGIC)] + b"\x02" + data[len(MAGIC) + 1 :]
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+def test_another_version_is_not_guessed_at(export: Export, data: bytes, version: int) -> None:
+    other = data[: len(MAGIC)] + bytes([version]) + data[len(MAGIC) + 1 :]
     assert reason_of(export, other) is Reason.VERSION_UNKNOWN
 
 

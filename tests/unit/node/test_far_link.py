@@ -103,11 +103,3 @@ def test_a_result_overtakes_a_chunk_but_no_report(large: Send, overtaking: Send 
     link.sent(SendHeartbeat(0, None), 0.0)
     link.result_ready("c")
     assert next(link.sendable(0.0), None) == overtaking
-
-
-@pytest.mark.parametrize("takes_zlib", [False, True])
-def test_a_chunk_is_compressed_only_for_a_controller_that_takes_it(takes_zlib: bool) -> None:
-    link = welcomed_after(0.0)
-    link.receive(frame(want_values={"digests": ["d"], "takes_zlib": takes_zlib}), 0.0)
-    chunks = (send for send in link.sendable(0.0) if isinstance(send, SendChunk))
-    assert next(chunks).may_compress == takes_zlib

@@ -35,15 +35,11 @@ class Replica(payload_pb2_grpc.PayloadServiceServicer):
         self.offsets: list[int] = []
         self.address = ""
 
-    async def DownloadPayloadPaced(self, grants: Any, context: Any) -> Any:  # noqa: N802 the contract's name
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "as an earlier release answers")
-
-    async def DownloadPayload(  # noqa: N802 the method's name in the contract
-        self, request: payload_pb2.DownloadPayloadRequest, context: Any
-    ) -> AsyncIterator[payload_pb2.DownloadPayloadResponse]:
+    async def DownloadPayloadPaced(self, grants: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802 the contract's name
+        request = await anext(grants)
         self.offsets.append(request.offset)
         for at in range(request.offset, self.ends_at, PIECE_BYTES):
-            yield payload_pb2.DownloadPayloadResponse(
+            yield payload_pb2.DownloadPayloadPacedResponse(
                 offset=at, data=CONTENT[at : at + PIECE_BYTES], size_bytes=len(CONTENT)
             )
         if self.ends_at < len(CONTENT):
@@ -144,7 +140,7 @@ async def test_only_a_delta_that_was_asked_for_is_taken(serving: Any) -> None:
     assert await found(grpc.StatusCode.UNAVAILABLE, delta()) == delta()
     with pytest.raises(PayloadUnavailable, match="not now"):
         await found(grpc.StatusCode.UNAVAILABLE)
-    assert await found(grpc.StatusCode.UNIMPLEMENTED) is None, "as an earlier release answers"
+    assert await found(grpc.StatusCode.UNIMPLEMENTED) is None
     for wrong in (
         delta(digest="../x"),
         delta(digest=DIGEST),

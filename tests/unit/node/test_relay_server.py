@@ -15,7 +15,7 @@ from souverix.node.clock import Clock, duration
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.server import MAX_REDIALS_PER_S, RelayServer
 from souverix.node.relay.session import RelaySession, Response
-from souverix.node.relay.store import VERSIONS, RelayStore, StoredWelcome
+from souverix.node.relay.store import SCHEMA, RelayStore, StoredWelcome
 from souverix.node.storage.statedir import open_database
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -45,7 +45,7 @@ def times_s() -> list[float]:
 
 @pytest.fixture
 def relay(tmp_path: Path, session: RelaySession, times_s: list[float]) -> Iterator[RelayServer]:
-    database = open_database(tmp_path / "relay.db", VERSIONS, "reports")
+    database = open_database(tmp_path / "relay.db", SCHEMA, "reports")
     plan = DialPlan(["controller:1"], lambda: 0.5)
     clock = Clock(monotonic_s=lambda: times_s[-1])
     server = RelayServer("relay-1", plan, RelayStore(database, "relay-1"), clock, None)
@@ -132,7 +132,7 @@ async def test_a_stored_batch_names_the_callers_key_whatever_the_caller_says(
     files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
     own = TrustFiles.in_directory(files).read()
     context = Mock(auth_context=lambda: {"x509_pem_cert": [own.leaf.public_bytes(Encoding.PEM)]})
-    database = open_database(tmp_path / "relay.db", VERSIONS, "reports")
+    database = open_database(tmp_path / "relay.db", SCHEMA, "reports")
     store, plan = RelayStore(database, "relay-1"), DialPlan(["controller:1"], lambda: 0.5)
     store.store_welcomes([("n1", StoredWelcome("s1", nodelink_pb2.ConnectResponse()))])
     relay = RelayServer("relay-1", plan, store, Clock(), Mock(check_agent=lambda *_: ""))

@@ -20,6 +20,8 @@ from souverix.node.relay.session import (
     Request,
     Response,
 )
+from souverix.transport.flow import Flow, new_reassembler
+from souverix.transport.path import PathEstimate
 
 
 class Told(AgentStream):
@@ -147,7 +149,13 @@ def test_frames_are_cut_into_batches() -> None:
     for _ in range(MAX_SESSION_FRAMES):
         session.send(index, nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report()))
     assert not session.has_room
-    sizes = [len(message.requests.requests) for message in sent(session)]
+    controller: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(1 << 20))
+    sizes = []
+    while messages := sent(session):
+        batches = [controller.receive(message, 0.0) for message in messages]
+        sizes += [len(batch.requests.requests) for batch in batches if batch]
+        if receipt := controller.next_frame(0.0):
+            session.receive(receipt, 0.0)
     assert max(sizes) == MAX_BATCH_FRAMES
     assert sum(sizes) == MAX_SESSION_FRAMES + 1
     assert session.has_room
@@ -199,36 +207,33 @@ def paced_session() -> RelaySession:
     return RelaySession(welcome, 0.0)
 
 
-def answered(session: RelaySession, stream: AgentStream, *, takes_fragments: bool) -> int:
-    first = nodelink_pb2.ConnectRequest(hello={"resumption": {} if takes_fragments else None})
+def answered(session: RelaySession, stream: AgentStream) -> int:
+    first = nodelink_pb2.ConnectRequest(hello={})
     index = session.open(stream, first)
     sent(session)
     session.receive(Response(responses={"responses": [{"node": index, "response": {}}]}), 0.0)
     return index
 
 
-def test_heartbeats_overtake_a_large_frame_unless_their_agent_counts_on_the_order() -> None:
+def test_heartbeats_overtake_a_large_frame() -> None:
     session = paced_session()
-    earlier, other = (answered(session, Told(), takes_fragments=False) for _ in range(2))
-    later = answered(session, Told(), takes_fragments=True)
-    for index in (earlier, later):
-        session.send(index, nodelink_pb2.ConnectRequest(chunk={"data": bytes(200_000)}))
-    for index in (earlier, other, later):
+    idle, busy = (answered(session, Told()) for _ in range(2))
+    session.send(busy, nodelink_pb2.ConnectRequest(chunk={"data": bytes(200_000)}))
+    for index in (idle, busy):
         session.send(index, heartbeat(1))
     *fragments, beats = sent(session)
     assert {each.WhichOneof("kind") for each in fragments} == {"fragment"}
-    assert list(beats.heartbeats.nodes) == [other, later]
+    assert list(beats.heartbeats.nodes) == [idle, busy]
 
 
 def test_agents_are_told_that_bytes_arrive_while_their_answers_are_late() -> None:
-    session, earlier, later = paced_session(), Told(), Told()
-    session.send(answered(session, earlier, takes_fragments=False), heartbeat(7))
-    session.send(answered(session, later, takes_fragments=True), heartbeat(8))
+    session, agent = paced_session(), Told()
+    session.send(answered(session, agent), heartbeat(8))
     sent(session)
     session.receive(Response(receipt=1), 0.1)
-    assert later.heard == [None]
+    assert agent.heard == [None]
     session.receive(Response(receipt=1), 4.0)
-    assert (earlier.heard, later.heard) == ([None], [None, 0])
+    assert agent.heard == [None, 0]
 
 
 # Towards the agent.

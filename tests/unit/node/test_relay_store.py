@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import sqlite3
 from pathlib import Path
 
 import pytest
@@ -13,7 +11,7 @@ from souverix.node.errors import DiskUnwritable, StateDirUnusable
 from souverix.node.relay.store import (
     MAX_KEPT_BYTES,
     MAX_STORED_AGE_S,
-    VERSIONS,
+    SCHEMA,
     RelayStore,
     StoredBatch,
     StoredWelcome,
@@ -31,7 +29,7 @@ def kept(
 
 
 def database_in(path: Path) -> Database:
-    database = open_database(path / "relay.db", VERSIONS, "its reports")
+    database = open_database(path / "relay.db", SCHEMA, "its reports")
     AFTER_TEST.callback(database.close)
     return database
 
@@ -109,24 +107,6 @@ def test_what_nobody_takes_is_given_up_in_the_end(store: RelayStore) -> None:
     store.store_batches([kept(1, time_us=0), kept(1, node="n2", time_us=10_000_000)])
     assert store.expire(MAX_STORED_AGE_S * 1_000_000 + 1_000_000) == 1
     assert (held(store), held(store, node="n2")) == ([], [b"report 1"])
-
-
-def test_a_store_of_the_first_version_is_taken_over_without_its_unsigned_reports(
-    tmp_path: Path,
-) -> None:
-    with contextlib.closing(sqlite3.connect(tmp_path / "relay.db")) as database:
-        database.executescript(
-            "CREATE TABLE relay (relay TEXT NOT NULL, source TEXT NOT NULL);"
-            "CREATE TABLE welcome (node TEXT PRIMARY KEY, source TEXT NOT NULL, welcome BLOB NOT NULL);"
-            "CREATE TABLE kept (node TEXT, source TEXT, sequence INTEGER, time_us INTEGER, body BLOB);"
-            "INSERT INTO relay VALUES ('relay-1', 'its id');"
-            "INSERT INTO kept VALUES ('n1', 's1', 1, 5, x'00');"
-            "PRAGMA user_version = 1;"
-        )
-    store = open_store(tmp_path)
-    assert (store.source, store.kept_reports) == ("its id", 0)
-    store.store_batches([kept(1)])
-    assert held(open_store(tmp_path)) == [b"report 1"]
 
 
 def test_the_last_welcome_of_a_node_is_remembered(store: RelayStore) -> None:

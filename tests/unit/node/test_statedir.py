@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from contextlib import closing
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import pytest
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.storage import statedir
 from souverix.node.storage.identity import Identity
+from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.node.storage.statedir import StateDir, open_to_read, open_when_writable
 from tests.unit.node.made_up import NODE
 
@@ -32,13 +32,12 @@ def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
     state.close()
 
 
-def test_a_directory_of_an_earlier_version_or_none_at_all_cannot_be_read(tmp_path: Path) -> None:
+def test_a_directory_without_an_initialized_database_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(StateDirUnusable, match=r"holds no agent\.db"):
         open_to_read(tmp_path)
-    connection = sqlite3.connect(tmp_path / "agent.db")
-    connection.execute("PRAGMA user_version = 1")
-    connection.close()
-    with pytest.raises(StateDirUnusable, match="of an earlier version"):
+    STATE_FORMAT.mark(tmp_path)
+    (tmp_path / "agent.db").touch()
+    with pytest.raises(StateDirUnusable, match="not initialized"):
         open_to_read(tmp_path)
 
 
@@ -54,28 +53,8 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
         assert database.node(NODE)["domain"] == "a1"
 
 
-@pytest.mark.parametrize("version", [1, 2, 3, 4, 5])
-def test_a_directory_of_an_earlier_version_goes_on(tmp_path: Path, version: int) -> None:
-    columns = (
-        *("private_key", "policy", "policy_version"),
-        *("firmware_version", "linked_program", "reported_state", "known_good"),
-    )
-    added = columns[{1: 0, 2: 1, 3: 3, 4: 4, 5: 5}[version] :]
-    state = StateDir.open(tmp_path)
-    Identity(state.database, NODE).store_domain("a1")
-    for column in added:
-        state.database.write(f"ALTER TABLE node DROP COLUMN {column}")
-    state.database.write(f"PRAGMA user_version = {version}")
-    state.close()
-    state = StateDir.open(tmp_path)
-    row = state.database.row("SELECT * FROM node")
-    assert row is not None
-    assert row["domain"] == "a1"
-    assert set(added) <= set(row.keys())
-    state.close()
-
-
 def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -> None:
+    STATE_FORMAT.mark(tmp_path)
     (tmp_path / "agent.db").write_text("something else, and long enough to be looked at" * 100)
     with pytest.raises(StateDirUnusable, match="move it away to start over"):
         StateDir.open(tmp_path)

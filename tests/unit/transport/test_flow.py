@@ -122,7 +122,7 @@ def test_a_quiet_link_asks_for_no_receipts() -> None:
     assert not any(sender.send(command(500), 5.0 * step).position for step in range(100))
 
 
-def test_a_peer_of_an_earlier_release_gets_whole_frames() -> None:
+def test_frames_pass_whole_before_the_handshake() -> None:
     sender: Any = Flow(ConnectResponse, PathEstimate(), new_reassembler(MAX_BYTES))
     assert sender.send(command(100_000), 0.0) == command(100_000)
     assert sender.has_room

@@ -59,8 +59,6 @@ def description(number: int, authority: Authority) -> dict[str, str]:
         agent_version=AGENT_VERSION,
         source=secrets.token_hex(SOURCE_BYTES),
         run=secrets.token_hex(RUN_BYTES),
-        keeps_commands=True,
-        takes_heartbeat_timing=True,
         resumption={},
         handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
     )

@@ -19,7 +19,6 @@ from controller.features.advisories.fixes.releases import (
 from controller.features.advisories.fixes.selection import Affected, needs_attention
 from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.edits import is_aborted
 from controller.fleet.rollout.release_review import ReviewedRelease, versions_named
 from controller.fleet.rollout.undoing import is_downgrade
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -158,9 +157,7 @@ class Offers:
             run = ROLLOUT_RUN.read(self._state, domain, subject)
             is_completed = run is not None and run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
             named = versions_named(self._supply_policy, domain, rollout.spec)
-            if (component, version) in named and not (
-                is_completed or is_aborted(self._state, rollout)
-            ):
+            if (component, version) in named and not (is_completed or rollout.is_aborted):
                 return "rollout", "status", f"{domain}/{id_}"
             id_ = f"{stem}-{next(numbers)}"
         is_plain = re.fullmatch("[a-z][a-z0-9-]*", component)

@@ -54,7 +54,7 @@ def _not_closed(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
             Severity.MEDIUM,
             end_ms,
             f"what {', '.join(move.open_writers)} writes in {move.source} is still copied to {move.successor}, "
-            "until it confirms the end of the move: link it, or upgrade it. If it is lost or not trusted, run "
+            "until it confirms the end of the move: link it. If it is lost or not trusted, run "
             f"`souverixctl federation move {move.source} --close`",
             f"souverixctl get move {move.source}",
         )

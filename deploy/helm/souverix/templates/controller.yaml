@@ -12,7 +12,7 @@
 {{- $hasShared := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-shared" $name) }}
 {{- $isShared := or $own.sharedStorage.size $hasShared }}
 {{- if and $own.sharedStorage.size (not $hasShared) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
-{{- fail "controller.sharedStorage cannot be added to a release: its archive and blobs would stay behind in the volumes of its replicas" }}
+{{- fail "controller.sharedStorage cannot be added to a release: its archive would stay behind in the volumes of its replicas" }}
 {{- end }}
 {{- if and $isShared (gt (int $own.replicas) 1) (ne $own.sharedStorage.accessMode "ReadWriteMany") }}
 {{- fail "several replicas need controller.sharedStorage.accessMode ReadWriteMany: they may run on different hosts" }}
@@ -42,7 +42,6 @@
 {{- end }}
 {{- $log = dict }}
 {{- if $isShared }}
-{{- $_ := set $set "values_dir" "/var/lib/souverix/shared/values" }}
 {{- $_ := set $log "archive_dir" "/var/lib/souverix/shared/archive" }}
 {{- end }}
 {{- if not $isSqlite }}

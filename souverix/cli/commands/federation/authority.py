@@ -37,9 +37,7 @@ FLAGS = {
 def autonomy(record: authority_pb2.AuthorityRecord) -> str:
     """Lists what the domain's controller may decide while it is cut off."""
     granted = [word for word, field in FLAGS.items() if getattr(record.autonomy, field)]
-    is_own_master = record.master_of_record == record.controller
-    is_free = is_own_master and not record.autonomy.binds and len(granted) < len(FLAGS)
-    return (", ".join(granted) or "none") + (" (not binding)" if is_free else "")
+    return ", ".join(granted) or "none"
 
 
 def read_autonomy(text: str) -> authority_pb2.Autonomy:

@@ -201,24 +201,7 @@ def new_key(session: Session, path: Path) -> None:
     \b
     souverixctl backup new-key /media/safe/backup-key.txt
     """
-    _write_key(session, path, EncryptionKey.generate())
-
-
-@group.command("convert-key", short_help="Write a key of an earlier release in the form of age.")
-@_file
-@option("--out FILE", "File to write.", "target", type=FILE, required=True)
-def convert_key(session: Session, path: Path, target: Path) -> None:
-    """Write the private key in FILE, which an earlier release has made, in the form that the program age reads.
-
-    It stays the same key: it opens the same backups, and backup.encrypt_to need not change.
-
-    \b
-    souverixctl backup convert-key backup-key.pem --out backup-key.txt
-    """
-    _write_key(session, target, keys.read_key(read_bounded(path, MAX_KEY_BYTES)))
-
-
-def _write_key(session: Session, path: Path, key: EncryptionKey) -> None:
+    key = EncryptionKey.generate()
     write_file(path, keys.key_file(key), private=True, replace=False)
     session.output.line(keys.format_recipient(key.public_key().public_bytes_raw()))
     session.output.note(f"the private key is in {path}")

@@ -8,7 +8,6 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Wide
 from souverix.cli.results import Columns
 from souverix.cli.session import Session
-from souverix.client import StatusCode
 from souverix.client.errors import Refused
 from souverix.v1 import secret_pb2
 
@@ -41,8 +40,7 @@ def warn_of_secrets(session: Session, leaving: str) -> None:
     try:
         secrets = listing.fetch_list(session, request, 0).secrets
     except Refused as error:  # This must not keep anybody from locking a controller out.
-        if error.code is not StatusCode.UNIMPLEMENTED:
-            session.output.warn(f"it is unknown which secrets {leaving} can read: {error.message}")
+        session.output.warn(f"it is unknown which secrets {leaving} can read: {error.message}")
         return
     for secret in secrets:
         session.output.warn(

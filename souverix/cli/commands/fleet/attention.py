@@ -21,7 +21,7 @@ from souverix.cli.results import Columns, coloured, columns_of, present_rows, pr
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
-from souverix.formatting import counted, enum_field_name, enum_name
+from souverix.formatting import enum_field_name, enum_name
 from souverix.settings.options import option
 from souverix.v1 import attention_pb2
 
@@ -116,10 +116,6 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     request = attention_pb2.ListAttentionItemsRequest()
     reply = send_list(session, request, given, COLUMNS, "nothing needs attention", name)
     if session.output.is_table:
-        if reply.left_out_count:
-            session.output.note(
-                f"not shown: {counted(reply.left_out_count, 'item')} with lower scores"
-            )
         if not reply.complete:
             session.output.note(
                 "the controller has not checked everything yet; items may be missing or outdated"

@@ -38,8 +38,7 @@ def _deciding(node: artifact_pb2.NodeExposure) -> list[artifact_pb2.ComponentExp
 
 def _runs(node: artifact_pb2.NodeExposure) -> str:
     """Lists the first packages. One source package can produce many."""
-    # Earlier controllers name no components.
-    purls = list(dict.fromkeys(p for each in _deciding(node) for p in each.purls)) or node.purls
+    purls = list(dict.fromkeys(p for each in _deciding(node) for p in each.purls))
     more = len(purls) - PURLS_SHOWN
     return ", ".join(purls[:PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
 

@@ -59,10 +59,7 @@ DOMAIN_COLUMNS: Columns = {
     Minor("HIGHEST"): "summary.drift.highest_score",
     "STALE BY": lambda domain: _stale(domain.summary.drift),
     "AS OF": "as_of_time",
-    # A controller of an earlier release counts neither.
-    Minor("PENDING"): lambda domain: (
-        str(domain.summary.pending_update_count) if domain.summary.HasField("compliance") else ""
-    ),
+    Minor("PENDING"): lambda domain: str(domain.summary.pending_update_count),
 }
 NODE_COLUMNS: Columns = {
     "NODE": "id",

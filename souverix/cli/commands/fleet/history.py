@@ -27,8 +27,6 @@ from souverix.cli.results import (
     show_table,
 )
 from souverix.cli.session import Session
-from souverix.client import StatusCode
-from souverix.client.errors import Refused
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import (
@@ -301,12 +299,7 @@ def show_changes(session: Session, node: node_pb2.Node, count: int, end: Timesta
         end_time=end,
         page_size=count,
     )
-    try:
-        reply = session.connection.call(request)
-    except Refused as refused:
-        if refused.code is not StatusCode.UNIMPLEMENTED:
-            raise
-        return
+    reply = session.connection.call(request)
     columns = {name: source for name, source in TIMELINE.items() if name not in ("NODE", "DOMAIN")}
     session.output.line()
     show_table(

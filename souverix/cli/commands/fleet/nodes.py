@@ -193,7 +193,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     )
     show = partial(listing.send_list, session, request, given, NODES.columns, empty_note, name)
     if session.output.format in (Format.TABLE, Format.NAME) and not given["watch"]:
-        show = partial(_fetch_basic_view, request, show)
+        request.view = node_pb2.NODE_VIEW_BASIC
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 
@@ -221,20 +221,6 @@ def _count(session: Session, option_values: Mapping[str, Any]) -> None:
     rows.append(node_pb2.NodeGroup(value="(all)", counts=reply.total))
     present_rows(session, reply, COUNTS, rows)
     note_freshness(session, reply)
-
-
-def _fetch_basic_view(request: node_pb2.ListNodesRequest, fetch: Callable[[], Reply]) -> Reply:
-    """Returns the answer of `fetch` with only what the table shows, or with whole nodes from a controller of an
-    earlier release. Raises Refused.
-    """
-    request.view = node_pb2.NODE_VIEW_BASIC
-    try:
-        return fetch()
-    except Refused as refused:
-        if refused.code is not StatusCode.UNIMPLEMENTED:
-            raise
-        request.ClearField("view")
-        return fetch()
 
 
 def _fetch_without_stale_policies(

@@ -216,10 +216,6 @@ def _download(session: Session, request: payload_pb2.DownloadPayloadRequest) -> 
             if window.arrived(piece.offset + len(piece.data), piece.size_bytes, time.monotonic()):
                 queues[-1].put(window.grant())
             yield piece
-    except Refused as refused:
-        if refused.code is not StatusCode.UNIMPLEMENTED:
-            raise
-        yield from client.stream(request)
     finally:
         for queue in queues:
             queue.put(None)

@@ -173,14 +173,12 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
     fill(request.spec.node_spec, given)
     reply = send(session, request, given)
     if out is not None and reply.secret:
-        # `souverix-node enroll` of earlier releases reads the first two lines.
-        earlier = () if name else (reply.secret, reply.root_fingerprint)
-        lines = "".join(f"{line}\n" for line in (*earlier, reply.full_token) if line)
-        write_file(out, lines.encode(), private=True, replace=False)
+        token = reply.full_token or f"{reply.secret}\n{reply.root_fingerprint}"
+        write_file(out, f"{token}\n".encode(), private=True, replace=False)
     if session.output.is_table and reply.secret and not reply.full_token:
         session.output.warn(
             "the controller has not said where it is reached, so only `souverix-node enroll` takes this token: "
-            "upgrade it, and set listen.enrollment_address and listen.host"
+            "set listen.enrollment_address and listen.host"
         )
     if out is not None:
         reply.ClearField("secret")

@@ -231,7 +231,7 @@ def test_the_id_of_an_image_is_the_digest_of_its_configuration_and_no_tag_counts
         assert updater.inspect()["digest"] == image_of(machine, place) == new.image_id
 
 
-def test_a_container_of_an_earlier_agent_is_adopted_and_one_made_by_hand_is_seen(
+def test_a_container_without_a_recorded_image_is_adopted_and_one_made_by_hand_is_seen(
     updater: Updater, machine: Machine, place: Path, old: Target
 ) -> None:
     machine.run("rm", "-r", place / "images")

@@ -44,7 +44,6 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
         tmp_path,
         """
         group_above = 5
-        flaps = 3
         waiver_notice_s = 60
         age_cap = 10
         [attention.severities]
@@ -58,7 +57,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
         """,
     )
     assert section.group_above == 5
-    assert (section.flaps, section.waiver_notice_s) == (3, 60.0)
+    assert section.limits().waiver_notice_s == 60.0
     weights = section.weights()
     assert weight_of(weights, NODE_AUTONOMOUS) == 0
     assert weight_of(weights, NODE_DRIFT) == 10.0
@@ -71,7 +70,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
     [
         ("weight = 3", "attention.weight is not a setting"),
         ("group_above = 0", "attention.group_above is 0"),
-        ("flaps = 0", "attention.flaps is 0"),
+        ("flaps = 3", "attention.flaps is not a setting"),
         ("waiver_notice_s = -1", "attention.waiver_notice_s is -1"),
         ("age_cap = inf", "attention.age_cap is inf"),
         ("age_doubles_after_s = 0", "attention.age_doubles_after_s"),

@@ -8,6 +8,7 @@ import pytest
 
 from controller.config.history import HistoryRetention
 from controller.config.sections import ConfigError
+from souverix.formats.backup.keys import format_recipient
 from tests.unit.controller.written_config import ROOT, loaded
 
 
@@ -33,7 +34,7 @@ def test_the_store_alone_must_not_fill_the_log(tmp_path: Path) -> None:
 
 def test_all_zeros_are_no_key_for_backups(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"backup\.encrypt_to is no public key"):
-        loaded(tmp_path, ROOT + f'[backup]\nencrypt_to = "{"0" * 64}"\n')
+        loaded(tmp_path, ROOT + f'[backup]\nencrypt_to = "{format_recipient(bytes(32))}"\n')
 
 
 def test_the_nearest_setting_wins_but_lifts_no_hold(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from controller.eventlog.encoding import (
     encode_head,
     hash_before_in,
 )
-from controller.eventlog.errors import LogCorrupt
+from controller.eventlog.errors import LogCorrupt, LogRefused
 from controller.eventlog.port import EMPTY_HASH, HASH_BYTES, NONCE_BYTES, Head
 
 NONCE = bytes(range(NONCE_BYTES))
@@ -35,6 +35,11 @@ def test_a_head_is_read_as_it_was_stored(offset: int, chain_hash: bytes, nonce: 
 def test_an_unreadable_head_is_refused(stored: bytes) -> None:
     with pytest.raises(LogCorrupt, match="head is unreadable"):
         decode_head(stored)
+
+
+def test_the_head_of_a_pre_release_log_is_refused() -> None:
+    with pytest.raises(LogRefused, match=r"pre-release build.*another log\.prefix"):
+        decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:])
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.integers(0, 8))

@@ -74,12 +74,12 @@ def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
     places, begun = Places(), list[Step]()
     holders = await occupy(places)
-    stages = (Stage.HELLO, Stage.URGENT_HELLO, Stage.PROOF, Stage.HELLO, Stage.REPLAY)
+    stages = (Stage.HELLO, Stage.PROOF, Stage.HELLO, Stage.REPLAY)
     steps = [Step(places, stage, begun) for stage in stages]
     for count, holder in enumerate(holders[: len(steps)], 1):
         holder.end.set()
         await until(lambda: len(begun) == count)  # noqa: B023 awaited here
-    assert [steps.index(step) for step in begun] == [4, 2, 1, 0, 3]
+    assert [steps.index(step) for step in begun] == [3, 1, 0, 2]
 
 
 async def test_other_work_runs_between_a_few_steps() -> None:
@@ -126,13 +126,13 @@ async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None
 
 
 @pytest.mark.usefixtures("held_for_ever")
-async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -> None:
+async def test_an_agent_with_a_short_timeout_is_answered_before_it_gives_up() -> None:
     admission = admission_of(nodes=10_000)
     holders = await occupy(admission.places)
     patient = hello(admission, "patient")
-    earlier = [hello(admission, f"n{number}", timeout_s=None) for number in range(100)]
+    hasty = [hello(admission, f"n{number}", timeout_s=5) for number in range(100)]
     async with asyncio.timeout(5):
-        refusals = await asyncio.gather(*earlier, return_exceptions=True)
+        refusals = await asyncio.gather(*hasty, return_exceptions=True)
     busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
     assert [each.reason for each in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
     retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
@@ -144,11 +144,11 @@ async def test_an_agent_of_an_earlier_release_is_answered_before_it_gives_up() -
 
 async def test_only_in_a_storm_a_hello_whose_agent_is_about_to_give_up_gets_no_challenge() -> None:
     admission = admission_of()
-    await hello(admission, "clock-behind", timeout_s=None, age_s=3.0)
+    await hello(admission, "clock-behind", timeout_s=5, age_s=3.0)
     storm = [hello(admission, f"n{number}") for number in range(10 * STORM_PER_S)]
-    late = hello(admission, "late", timeout_s=None, age_s=3.0)
+    late = hello(admission, "late", timeout_s=5, age_s=3.0)
     storm.append(hello(admission, "patient", age_s=3.0))
-    storm.append(hello(admission, "clock-wrong", timeout_s=None, age_s=3600.0))
+    storm.append(hello(admission, "clock-wrong", timeout_s=5, age_s=3600.0))
     with pytest.raises(ConnectionRejected):
         await late
     await asyncio.gather(*storm)

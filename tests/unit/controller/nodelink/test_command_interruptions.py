@@ -73,7 +73,7 @@ async def test_a_command_is_sent_once_over_a_link_also_if_the_dispatcher_starts_
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
-    await agent.greet(keeps_commands=True)
+    await agent.greet()
     command = await issue(served, "n1")
     await agent.hear("command")
     await served.declare("another-domain")

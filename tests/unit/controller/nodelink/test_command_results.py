@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_key
 from federation.events.aspects import (
@@ -38,40 +36,6 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
     write = served.replica.state.winner(delivery_key(Target(ROOT, command.id, "n1")))
     assert write is not None
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
-
-
-async def test_an_earlier_agents_rejection_of_a_withheld_version_is_explained(
-    served: Controller,
-) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet()
-    command = await issue(served, "n1")
-    await agent.hear("command")
-    error = "apply_config needs a document; an empty one is {}"
-    await agent.say(
-        result=nodelink_pb2.CommandResult(
-            command_id=command.id, state=REJECTED, error_message=error
-        )
-    )
-    assert "is held back" in (await reached(served, command.name, REJECTED)).error_message
-
-
-async def test_an_earlier_agent_cannot_succeed_by_ignoring_a_removal(served: Controller) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet(takes_releases=True)
-    await issue(
-        served, "n1", action={"apply_config": {"components": {"web": {"updater": "purged"}}}}
-    )
-    assert not (await agent.hear("command")).command.action.apply_config.ByteSize()
-
-
-@pytest.mark.usefixtures("outside")
-async def test_an_earlier_agent_cannot_succeed_by_ignoring_templates(served: Controller) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet(takes_releases=True)
-    await issue(served, "n1", action={"apply_config": {"document": {"souverix/files": {"a": ""}}}})
-    action = (await agent.hear("command")).command.action
-    assert action == command_pb2.Action(apply_config={})
 
 
 async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Controller) -> None:

@@ -182,15 +182,15 @@ def told_intervals(held: Link) -> list[int]:
 
 def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
     links = Links(10_000, TIMING)
-    earlier, present = link("earlier", 0.0), link("present", 0.0)
-    present.takes_timing = True
-    links.add(earlier)
+    present = link("present", 0.0)
     links.add(present)
+    links.expect(10_000)
+    assert not links.is_alive(present, 4.0), "it has not been told the new timing yet"
     for nodes in (10_000, 9_000):
         links.expect(nodes)
         links.retime(0.0)
-    assert (told_intervals(earlier), told_intervals(present)) == ([], [40])
-    assert (links.is_alive(earlier, 4.0), links.is_alive(present, 59.0)) == (False, True)
+    assert told_intervals(present) == [40]
+    assert links.is_alive(present, 59.0)
     links.expect(2)
     links.retime(39.0)
     assert told_intervals(present) == [40, 1]
@@ -201,8 +201,7 @@ def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
 def test_no_more_agents_are_told_an_interval_than_may_answer() -> None:
     links = Links(10_000, TIMING)
     for number in range(600):
-        links.add(held := link(f"n{number}", 0.0))
-        held.takes_timing = True
+        links.add(link(f"n{number}", 0.0))
     links.expect(600)
     for told in (250, 500, 600, 600):
         links.retime(0.0)

@@ -18,8 +18,7 @@ from souverix.node.link import link
 from souverix.node.link.certificates import certificate_of
 from souverix.node.link.connection import new_dialler
 from souverix.node.relay.session import unsealed
-from souverix.node.storage.identity import Identity
-from souverix.node.storage.statedir import Database, StateDir
+from souverix.node.storage.statedir import Database
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
@@ -331,15 +330,3 @@ async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move
         await until(lambda: len(linked) == 2)
         await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
     assert leaves[0] != leaves[-1] == to_der(held.current.leaf)
-
-
-async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controller_out(
-    served: Controller, tmp_path: Path
-) -> None:
-    directory = StateDir.open(tmp_path / "agent")
-    Identity(directory.database, NODE).store_fence(FORGED)
-    directory.database.write("ALTER TABLE node DROP COLUMN known_good")
-    directory.database.write("PRAGMA user_version = 6")
-    directory.close()
-    async with node(served, tmp_path):
-        await answers_its_controller(served)

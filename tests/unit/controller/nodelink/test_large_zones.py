@@ -20,10 +20,10 @@ from tools.lab.waiting import until
 PATIENT = {"handshake_timeout": {"seconds": 120}}
 
 
-async def link(served: Controller, node: str, *, takes_timing: bool = True) -> ScriptedAgent:
+async def link(served: Controller, node: str) -> ScriptedAgent:
     await served.create_node(node)
     agent = ScriptedAgent(served, node)
-    assert (await agent.greet(takes_heartbeat_timing=takes_timing)).HasField("welcome")
+    assert (await agent.greet()).HasField("welcome")
     await until(lambda: link_state(served, node) is not None)
     return agent
 
@@ -34,7 +34,7 @@ async def test_the_interval_follows_the_zone_on_links_that_stand(tmp_path: Path)
         await served.create_node("n1")
         relay = ScriptedRelay(served)
         assert (await relay.greet()).welcome.heartbeat_interval.seconds == 1
-        await relay.bring(0, "n1", takes_heartbeat_timing=True)
+        await relay.bring(0, "n1")
         timing = (await relay.hear_node(0)).response.heartbeat_timing
         assert (timing.heartbeat_interval.seconds, timing.silence_limit.seconds) == (10, 15)
         await relay.say(heartbeats={"number": 1})

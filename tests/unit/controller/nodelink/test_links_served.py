@@ -151,7 +151,7 @@ async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
     assert refused.goodbye.retry_after.ToMilliseconds() >= 1000
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert (await first.hear()).heartbeat_ack.ping_ms == 1
+    assert (await first.hear("heartbeat_ack")).heartbeat_ack.ping_ms == 1
 
 
 async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Controller) -> None:

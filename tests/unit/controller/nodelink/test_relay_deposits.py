@@ -188,14 +188,12 @@ async def test_a_deposit_stops_before_values_that_only_the_node_has(
 async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
     served: Controller, relay: ScriptedRelay
 ) -> None:
-    await served.create_node("n2")
-    await relay.bring(1, "n2")
-    link = served.host.node_links.links.get("n2")
-    assert link is not None
-    # More than a connection holds that nobody reads from.
+    [stream] = served.host.relay_links.streams.values()
+    # More than a connection holds that nobody reads from. Only answers bypass the send window.
     for _ in range(FRAMES):
-        command = nodelink_pb2.CommandFrame(command_id="x" * FRAME_BYTES)
-        assert link.send(nodelink_pb2.ConnectResponse(command=command))
+        stream.answer(
+            relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
+        )
     await relay.say(deposit=deposit(report(1, "v1")))
     await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
@@ -205,7 +203,7 @@ async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_on
                 said += 1
                 await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
         await until(lambda: not served.host.relay_links.streams)
-    assert said > MAX_ANSWERS
+    assert said > MAX_ANSWERS - FRAMES
     again = ScriptedRelay(served)
     await again.greet()
     offset = served.replica.state.next_offset

@@ -279,7 +279,7 @@ async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:
     agent, _ = await linked(served)
     digest = sha256_digest(CHUNKS[0])
     await agent.report(1, inventory=inventory(CHUNKS[0]))
-    assert (await agent.hear("want_values")).want_values.takes_zlib
+    await agent.hear("want_values")
     await agent.say(chunk={"digest": digest, "data": zlib.compress(CHUNKS[0]), "is_zlib": True})
     await agent.hear("report_ack")
     assert await served.host.node_links.link_manager.blobs.get(digest) == CHUNKS[0]

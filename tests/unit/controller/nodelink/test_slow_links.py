@@ -25,7 +25,7 @@ from souverix.node.clock import Clock
 from souverix.node.host.packages import Packages, PythonPackage
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.server import MAX_CONCURRENT_DEPOSITS, RelayServer
-from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir, open_database
@@ -96,7 +96,7 @@ class Site:
         return agent
 
     async def start_relay(self, controller: str) -> str:
-        database = open_database(self.path / "relay.db", VERSIONS, "reports")
+        database = open_database(self.path / "relay.db", SCHEMA, "reports")
         self.stack.callback(database.close)
         store = self.store = RelayStore(database, "relay-1")
         relay = RelayServer("relay-1", DialPlan([controller], lambda: 0.5), store, Clock(), None)

@@ -19,6 +19,7 @@ from controller.errors.exceptions import (
 from controller.eventlog.errors import LogUnavailable, OutcomeUnknown
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal
+from controller.replica.node_rules import VERSIONS, check_autonomy
 from controller.replica.writes import (
     MAX_REQUEST_ID_BYTES,
     Executed,
@@ -36,7 +37,6 @@ from federation.errors import (
 )
 from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.rules.authority import Permission
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import MemoryController, root_controller
 from tests.unit.controller.gated_log import GatedLog, Stands
@@ -116,7 +116,7 @@ class Bench:
         domain: str = "region-a",
         policy: str = "p1",
         decide: Callable[[WriteContext], None] | None = None,
-        permission: Permission | None = Permission.POLICIES,
+        needs_authority: bool = True,
         principal: str = "user:alice",
         remaining_s: float | None = None,
         via: tuple[str, ...] = (),
@@ -137,7 +137,7 @@ class Bench:
             ),
             domain=domain,
             resource=f"domains/{domain}/{subject}",
-            permission=permission,
+            needs_authority=needs_authority,
             decide=decide or put,
             request_id=request_id,
             validate_only=validate_only,
@@ -394,11 +394,15 @@ async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(
     assert [record.reason for record in bench.audited()] == ["UNCONFIRMED"]
 
 
-async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(
-    bench: Bench,
-) -> None:
+def set_a_version(context: WriteContext) -> None:
+    check_autonomy(context, VERSIONS, "edge-a1")
+
+
+async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(bench: Bench) -> None:
+    """The writer's own flags count, not those of the domain in which it writes."""
+    assert bench.state.authority.records["edge-a1"].autonomy.can_deploy_versions
     with pytest.raises(AuthorityError) as refused:
-        await bench.writer.execute(bench.call(domain="edge-a1", permission=Permission.VERSIONS))
+        await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
     assert refused.value.metadata["master"] == "edge-a1-control"
     with pytest.raises(OutOfReach):
         await bench.writer.execute(bench.call(domain="region-b"))
@@ -406,7 +410,7 @@ async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(
 
 
 async def test_write_that_asks_for_no_authority_is_made_where_it_is_called(bench: Bench) -> None:
-    receipt = await bench.receipt(bench.call(domain="edge-a1", permission=None))
+    receipt = await bench.receipt(bench.call(domain="edge-a1", needs_authority=False))
     assert not receipt.unconfirmed
 
 
@@ -464,7 +468,7 @@ async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_auton
     assert receipt.unconfirmed
     assert len(bench.link.sent) == 1
     with pytest.raises(AuthorityError, match="cannot be reached") as refused:
-        await bench.writer.execute(bench.call(domain="edge-a1", permission=Permission.VERSIONS))
+        await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
     assert refused.value.metadata["master"] == "edge-a1-control"
 
 

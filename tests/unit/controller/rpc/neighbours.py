@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -46,13 +45,6 @@ async def create_node(place: Controller, domain: str, node: str) -> None:
 async def record(place: Controller, key: Key, body: Any) -> None:
     """Commits a fact that no method writes, such as a report."""
     await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
-
-
-def forget_owners(place: Controller) -> None:
-    """Leaves the files of a stopped controller as a release without owners has left them."""
-    shutil.rmtree(place.config.blob_directory / "owners")
-    for mark in place.config.controller.data_dir.glob("*/adopted"):
-        mark.unlink()
 
 
 @contextlib.asynccontextmanager

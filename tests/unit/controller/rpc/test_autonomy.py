@@ -150,10 +150,10 @@ class Pair:
     def __init__(self, top: Controller, here: Controller) -> None:
         self.top, self.here = top, here
 
-    async def declare(self, *flags: str, binds: bool = True, **fields: Any) -> None:
+    async def declare(self, *flags: str, **fields: Any) -> None:
         record = authority_pb2.AuthorityRecord()
         record.CopyFrom(self.top.state.authority.records[ZONE])
-        record.autonomy.CopyFrom(authority_pb2.Autonomy(binds=binds, **dict.fromkeys(flags, True)))
+        record.autonomy.CopyFrom(authority_pb2.Autonomy(**dict.fromkeys(flags, True)))
         record.MergeFrom(authority_pb2.AuthorityRecord(**fields))
         await self.top.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
         await self.here.receive_from(self.top)
@@ -203,10 +203,9 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
 
 
 async def test_a_site_tells_what_it_may_decide_now(pair: Pair) -> None:
-    for binds, may_deploy in ((True, False), (False, True)):
-        await pair.declare(POLICIES, binds=binds)
-        told = site_of(pair.here.replica, sees_all).autonomy
-        assert (told.can_modify_policies, told.can_deploy_versions) == (True, may_deploy)
+    await pair.declare(POLICIES)
+    told = site_of(pair.here.replica, sees_all).autonomy
+    assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
 
 
 async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:
@@ -217,12 +216,6 @@ async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:
     ]
     reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
     assert [each.status.metadata.get("permission") for each in reply.results] == [None, VERSIONS]
-
-
-async def test_records_of_an_earlier_release_do_not_bind(pair: Pair) -> None:
-    await pair.declare(binds=False)
-    for _, what in NEEDS:
-        await call(pair.here, what)
 
 
 @pytest.mark.parametrize("master", ["zone-control", PARENT])

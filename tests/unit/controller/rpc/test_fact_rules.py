@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from controller.fleet.lifecycle.stages import Stage
 from controller.rpc.facts.rules import RULES, ruled_aspects
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
+    AUTHORITY,
     DESIRED_STATE,
     EXISTENCE,
     LIFECYCLE,
@@ -31,7 +33,6 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,
     attestation_pb2,
-    authority_pb2,
     domain_pb2,
     endorsement_pb2,
     graph_pb2,
@@ -60,8 +61,7 @@ DOMAIN = f"domains/{ZONE}"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
-    autonomy = authority_pb2.Autonomy(can_operate_isolated=True)
-    async with cut_off_zone(tmp_path, autonomy) as zone:
+    async with cut_off_zone(tmp_path) as zone:
         creation = node_pb2.CreateNodeRequest(node_id="n1")
         await NodeWrites(zone.here.replica).create_node(creation, OPERATOR)
         yield zone
@@ -259,6 +259,9 @@ async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
 async def test_a_binding_is_restored_under_autonomy_only_with_the_permission_for_policies(
     zone: CutOffZone,
 ) -> None:
+    record = copy.copy(zone.top.state.authority.records[ZONE])
+    record.autonomy.can_modify_policies = False
+    await zone.declare(Key(ZONE, f"domains/{ZONE}", AUTHORITY), record)
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     taken = domain_pb2.TransferAuthorityRequest(

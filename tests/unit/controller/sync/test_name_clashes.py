@@ -125,7 +125,6 @@ async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends
 
 
 async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
-    """This is also the state of a federation that an earlier release left stuck."""
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")

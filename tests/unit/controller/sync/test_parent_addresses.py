@@ -30,21 +30,13 @@ async def test_a_restarted_child_finds_a_replica_that_it_has_learned(tmp_path: P
         assert zone.links.peers()[0].address == second
 
 
-async def test_a_child_of_an_earlier_release_is_not_told(tmp_path: Path) -> None:
+async def test_a_child_that_connects_later_is_told_the_addresses(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         tree.add("zone", "global")
         await top.start()
         await until(lambda: "zone" in top.state.authority.records)
-        earlier = PlayedChild(top, "zone-control", "zone")
-        await earlier.begin()
         top.links.advertise(ReplicaAddresses(controllers=["127.0.0.1:1"]))
-        top.links.children["zone-control"].close(0, "done")
-        kinds = []
-        while "goodbye" not in kinds:
-            kinds.append((await earlier.call.read()).frame.WhichOneof("kind"))
-        assert "replicas" not in kinds
-
         later = PlayedChild(top, "zone-control", "zone")
-        await later.begin(takes_replicas=True)
+        await later.begin()
         assert (await later.receive("replicas")).controllers == ["127.0.0.1:1"]

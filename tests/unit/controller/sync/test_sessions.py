@@ -14,7 +14,6 @@ from federation.events.chain import extend
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
-from souverix.v1 import stream_pb2
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
@@ -178,24 +177,19 @@ async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
     held = top.links.children["zone-control"]
-    interns = []
-    for index, name in enumerate(("forger", "honest")):
-        intern = sync_pb2.StreamIntern(index=index)
-        intern.stream.domain, intern.stream.controller = "zone", name
-        intern.stream.incarnation, intern.stream.lane = 1, stream_pb2.LANE_STATE
-        interns.append(intern)
+    bad = StreamId("zone", Origin("forger", 1), Lane.STATE)
     good = StreamId("zone", Origin("honest", 1), Lane.STATE)
 
-    def run(index: int, sequence: int, chain_hash: bytes) -> sync_pb2.InternedRun:
+    def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Run:
         seal = event_pb2.Seal(sequence=sequence, chain_hash=chain_hash, key_id="none")
-        return sync_pb2.InternedRun(
-            stream_index=index, first_sequence=sequence, events=[b""], seal=seal
+        return event_pb2.Run(
+            stream=stream_to_message(stream), first_sequence=sequence, events=[b""], seal=seal
         )
 
-    await child.send(runs=sync_pb2.Runs(interns=interns, runs=[run(0, 1, b"forged")]))
-    await child.send(runs=sync_pb2.Runs(runs=[run(0, 2, b"what follows")]))
+    await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
+    await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
     hash_ = extend(top.replica.state.chain_hash(good), [b""])
-    await child.send(runs=sync_pb2.Runs(runs=[run(1, 1, hash_)]))
+    await child.send(runs=sync_pb2.Runs(runs=[run(good, 1, hash_)]))
     await until(lambda: top.replica.state.received(good) == 1, "the other stream's event")
     assert top.links.children["zone-control"] is held
     assert held.closed is None
@@ -233,12 +227,10 @@ async def test_a_link_stands_on_when_its_peer_changes_over_to_a_new_certificate(
 async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
-    intern = sync_pb2.StreamIntern()
-    intern.stream.domain, intern.stream.controller = "zone", "hasty"
-    intern.stream.incarnation, intern.stream.lane = 1, stream_pb2.LANE_STATE
+    stream = stream_to_message(StreamId("zone", Origin("hasty", 1), Lane.STATE))
     seal = event_pb2.Seal(sequence=5, chain_hash=b"x", key_id="none")
-    run = sync_pb2.InternedRun(first_sequence=5, events=[b""], seal=seal)
-    await child.send(runs=sync_pb2.Runs(interns=[intern], runs=[run]))
+    run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], seal=seal)
+    await child.send(runs=sync_pb2.Runs(runs=[run]))
     assert "does not follow" in (await child.receive("goodbye")).message
     assert await child.ended()
 

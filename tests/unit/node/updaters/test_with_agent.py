@@ -188,9 +188,7 @@ def test_a_damaged_release_is_still_a_way_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_intact", [True, False])
-def test_what_an_earlier_agent_installed_does_not_restart(
-    tmp_path: Path, *, is_intact: bool
-) -> None:
+def test_a_release_without_a_file_list_does_not_restart(tmp_path: Path, *, is_intact: bool) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"))
     gateway.bring_to(target)

@@ -153,7 +153,7 @@ def test_a_wipe_also_deletes_the_configuration_that_the_updater_got(host: Host) 
     assert not list(host.path.rglob("config.json"))
 
 
-def test_the_files_that_an_earlier_service_left_to_an_updater_are_taken_over(host: Host) -> None:
+def test_the_files_that_updaters_wrote_under_the_agent_are_taken_over(host: Host) -> None:
     earlier, now = host.component / "files", host.path / "state-updates/components/program/files"
     (earlier / "releases/1").mkdir(parents=True)
     (earlier / "releases/1/program").write_text("one")
@@ -178,7 +178,7 @@ def test_the_agent_cannot_give_files_to_an_updater_later(host: Host) -> None:
     assert not list((host.path / "state-updates").rglob("planted"))
 
 
-def test_an_upgrade_of_the_service_does_not_restart_a_configured_container(host: Host) -> None:
+def test_switching_to_the_service_does_not_restart_a_configured_container(host: Host) -> None:
     """`podman`, `apt` and `rauc` keep the configuration in force in their own directory."""
     podman = host.path / "podman"
     podman.write_text(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -39,27 +38,16 @@ def test_later_fields_are_read_back() -> None:
     assert parse_record(encode_record(LATER), Record, FILE) == LATER
 
 
-def test_the_first_versions_see_only_the_fields_that_they_know() -> None:
-    seen = json.loads(encode_record(LATER))
-    assert seen == json.loads(encode_record(_record(PLAIN, Measured(version="2.0"))))
-    assert [*seen["measured"]] == ["version", "config", "health", "reason", "values"]
-    assert "release" not in seen["update"]["target"]
-
-
-def test_earlier_versions_see_neither_a_soak_nor_its_terms() -> None:
+def test_a_soak_and_its_terms_are_read_back() -> None:
     target = replace(PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), no_way_back="it migrates")
     soaking = Update(target=target, previous=PLAIN, state=State.SOAKING, soaked_s=1.5)
     record = replace(_record(target, Measured()), soaking=soaking, compared_attempt="a")
     assert parse_record(encode_record(record), Record, FILE) == record
-    assert json.loads(encode_record(record)) == json.loads(
-        encode_record(_record(PLAIN, Measured()))
-    )
 
 
 def test_a_field_of_a_later_version_is_ignored() -> None:
-    target = replace(PLAIN, release=RELEASE)
-    content = encode_record(target).replace(b'"release"', b'"colour": 1, "release"')
-    assert parse_record(content, Target, FILE) == target
+    content = encode_record(LATER).replace(b"{\n", b'{"colour": 1,')
+    assert parse_record(content, Record, FILE) == LATER
 
 
 def test_the_history_has_no_signatures_and_only_the_payloads_of_the_last_releases() -> None:

@@ -14,7 +14,6 @@ from unittest.mock import patch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.config.sections import AttentionSection
 from controller.features.attention import feed as feed_module
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
 from controller.features.attention.checks.drift import NODE_DRIFT
@@ -22,6 +21,7 @@ from controller.features.attention.checks.health import NODE_UNHEALTHY
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.sources import FactSources
+from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.attention.signals import Signals
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Aspect
@@ -34,8 +34,7 @@ from tests.unit.controller.readmodel.fleets import tree
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 #: Limits that a random fleet reaches within its hour.
-RULES = AttentionSection(
-    group_above=1,
+LIMITS = Limits(
     flaps=3,
     flap_window_s=600,
     return_stuck_after_s=200,
@@ -45,6 +44,7 @@ RULES = AttentionSection(
     node_clock_ahead_s=120.5,
     node_clock_behind_s=300,
 )
+RULES = SimpleNamespace(group_above=1, limits=lambda: LIMITS, weights=Weights)
 
 
 class Fed(Follower):
@@ -54,7 +54,7 @@ class Fed(Follower):
         super().__init__(controller)
         self.errors: list[Any] = []
         self.feed = self.new_feed()
-        self._sources = FactSources(self.state, self.histories.of, RULES, ROOT)
+        self._sources = FactSources(self.state, self.histories.of, LIMITS, ROOT)
         self._plain = AttentionQueue(
             lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_above
         )

@@ -21,6 +21,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.links import Links
+from souverix.formats.backup.keys import format_recipient
 from souverix.payloads.files import PayloadStore
 from souverix.trust.keys import EncryptionKey
 
@@ -35,7 +36,7 @@ async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
     config = ControllerConfig(
         ControllerSection("a-control", "a", tmp_path),
         TrustSection(signer.public_key.hex(), tmp_path / "key.pem"),
-        backup=BackupSection(encrypt_to=OWN.public_key().public_bytes_raw().hex()),
+        backup=BackupSection(encrypt_to=format_recipient(OWN.public_key().public_bytes_raw())),
     )
     log = SqliteLog(tmp_path / "log.sqlite", uuid.uuid4().hex)
     await log.open(bytes(NONCE_BYTES))

@@ -9,9 +9,7 @@ from typing import Any
 
 import pytest
 
-from federation.events.aspects import DOMAIN_SPEC
 from federation.events.clock import stamp_of
-from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
 from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
 from tests.unit.controller.harness import Controller, as_caller
@@ -62,14 +60,6 @@ async def test_a_new_domain_has_last_write_wins_unless_it_names_a_strategy(
 async def test_an_update_that_names_no_strategy_keeps_it(pair: Pair) -> None:
     changed = await update(pair.zone, "spec", display_name="Zone")
     assert changed.effective_conflict_strategy == LAST_WRITE_WINS
-
-
-async def test_a_domain_of_an_earlier_release_keeps_master_wins(pair: Pair) -> None:
-    spec = domain_pb2.DomainSpec(parent=pair.top.domain)
-    await pair.zone.write(Key(ZONE, f"domains/{ZONE}", DOMAIN_SPEC), spec)
-    changed = await update(pair.zone, display_name="Zone")
-    assert changed.effective_conflict_strategy == MASTER_WINS
-    assert (await disagree(pair)).values[0].controller == pair.zone.name
 
 
 @pytest.mark.parametrize(

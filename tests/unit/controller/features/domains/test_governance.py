@@ -49,7 +49,7 @@ async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree:
     assert record_at(zone).autonomy == full_autonomy()
 
     changed = await update(top, autonomy={}, sync={**PERIODIC, "frequency": timedelta(seconds=30)})
-    assert (changed.record.term, changed.record.autonomy.binds) == (1, True)
+    assert (changed.record.term, changed.record.autonomy.ListFields()) == (1, [])
     await until(lambda: zone.name in top.links.schedules.next_syncs, "the first periodic sync")
     await until(lambda: zone.links.parent is None, "the end of the session")
     assert not is_bound(zone.replica)
@@ -117,4 +117,3 @@ async def test_a_change_that_could_have_no_effect_is_refused(tree: Tree) -> None
         await update(controller, sync={**PERIODIC, "frequency": timedelta(seconds=-1)})
     with pytest.raises(EtagMismatch):
         await update(controller, sync=MANUAL, etag="old")
-    assert not (await update(controller, "old", sync=MANUAL)).record.autonomy.binds

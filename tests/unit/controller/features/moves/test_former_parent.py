@@ -35,7 +35,7 @@ OWN, DESIRED = Key("zone", "policies/own", POLICY), Key("zone", "nodes/n1", DESI
 
 @pytest.fixture
 async def unconfirmed(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> Tree:
-    """The zone has moved. Region a does not confirm that, like one of an earlier release."""
+    """The zone has moved. Region a does not confirm that."""
     monkeypatch.setattr(moves, "owes_end", lambda *_: False)
     await moved(tree)
     return tree

@@ -182,9 +182,7 @@ async def test_viewers_learn_nothing_new_of_a_domain_that_the_node_has_left(
 
 
 async def test_a_zone_that_is_cut_off_needs_its_flag_to_set_a_version_again(tmp_path: Path) -> None:
-    autonomy = authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, binds=True
-    )
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
     async with cut_off_zone(tmp_path, autonomy) as zone:
         nodes, policies = NodeWrites(zone.here.replica), PolicyMethods(zone.here.replica)
         first: dict[str, Any] = {"target_version": "1.0"}

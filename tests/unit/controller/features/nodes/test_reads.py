@@ -81,7 +81,7 @@ async def test_filters_hold_together(root: Controller) -> None:
         ("tags:x AND tags:y", ["a"]),
         ("mode = LIVE", ["b"]),
         ("mode = UNSPECIFIED", ["a", "c"]),
-        ("desired_policy = p1", ["c"]),
+        ("declared_policy = p1", ["c"]),
         ("phase = ACTIVE", []),
     ):
         assert await ids(root, filter=condition) == fitting

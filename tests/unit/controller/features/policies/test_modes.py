@@ -7,15 +7,12 @@ from typing import Any
 import grpc
 import pytest
 
-from federation.events.aspects import DESIRED_STATE, ROLLOUT
+from federation.events.aspects import DESIRED_STATE
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
-    NAME,
     add_nodes,
     desired,
-    rollout,
     start,
 )
 from tests.unit.controller.harness import Controller
@@ -34,16 +31,14 @@ async def declare(root: Controller, node: str, mask: list[str], **state: Any) ->
     return mode
 
 
-async def test_a_first_configuration_merges_and_one_of_an_earlier_release_goes_on_replacing(
+async def test_a_first_configuration_merges_and_later_ones_keep_the_mode(
     root: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(
         domain=ROOT, policy_id="base", spec={"configuration": {"base": 1}}
     )
     assert (await root.stub.CreatePolicy(policy)).policy.spec.configuration_mode == MERGE
-    await add_nodes(root, "old", *(f"n{number}" for number in range(len(MASKS))))
-    earlier = node_pb2.DesiredState(configuration={"own": 0})
-    await submit(root, lambda p: p.write(ROOT, "nodes/old", DESIRED_STATE, earlier, principal="a"))
+    await add_nodes(root, *(f"n{number}" for number in range(len(MASKS))))
 
     for number, mask in enumerate(MASKS):
         node = f"n{number}"
@@ -51,9 +46,7 @@ async def test_a_first_configuration_merges_and_one_of_an_earlier_release_goes_o
         assert dict(desired(root, node).configuration) == {"base": 1, "own": 1}
         assert await declare(root, node, [], configuration_mode=REPLACE) == REPLACE
         assert await declare(root, node, mask, **OWN) == REPLACE
-        assert not await declare(root, "old", mask, **OWN)
-        for replacing in (node, "old"):
-            assert dict(desired(root, replacing).configuration) == {"own": 1}
+        assert dict(desired(root, node).configuration) == {"own": 1}
 
 
 async def test_a_batch_and_a_component_get_the_mode_and_a_repeated_request_is_recognised(
@@ -65,16 +58,6 @@ async def test_a_batch_and_a_component_get_the_mode_and_a_repeated_request_is_re
     assert (await root.stub.BatchCreateNodes(batch)).results[0].receipt.repeated_request
     stored = DESIRED_STATE.require(root.replica.state, ROOT, "nodes/n1")
     assert stored.configuration_mode == MERGE
-
-
-async def test_an_edit_leaves_the_target_of_an_earlier_release_as_it_is(root: Controller) -> None:
-    await start(root, target=OWN)
-    spec = (await rollout(root)).spec
-    assert spec.target.configuration_mode == MERGE
-    spec.target.ClearField("configuration_mode")
-    await submit(root, lambda p: p.write(ROOT, "rollouts/r1", ROLLOUT, spec, principal="a"))
-    edit = rollout_pb2.UpdateRolloutRequest(rollout={"name": NAME, "spec": {"target": OWN}})
-    assert (await root.stub.UpdateRollout(edit)).rollout.spec.target == spec.target
 
 
 @pytest.mark.parametrize(

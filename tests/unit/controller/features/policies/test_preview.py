@@ -80,7 +80,7 @@ async def test_only_a_change_with_templates_gets_labels_and_never_a_clients(
         assert dict(apply.labels.values) == labels
 
 
-async def test_changed_files_other_labels_and_earlier_agents_drift(zone: CutOffZone) -> None:
+async def test_changed_files_other_labels_and_unreported_files_drift(zone: CutOffZone) -> None:
     spec = artifact_pb2.ArtifactSpec(
         component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True
     )

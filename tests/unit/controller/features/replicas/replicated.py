@@ -62,7 +62,6 @@ class Replicas:
         config = replace(
             config,
             controller=replace(config.controller, replica=name, data_dir=self._directory / name),
-            values_dir="",
             log=replace(
                 config.log,
                 kind="etcd",

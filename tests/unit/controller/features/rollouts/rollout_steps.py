@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from controller.fleet.facts import timestamp
+from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.rollout.attempts import State
-from controller.fleet.rollout.history import attempts_of
 from controller.fleet.twin.effective import effective_state
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
@@ -98,7 +98,7 @@ def attempt(controller: Controller, node: str) -> State | None:
 
 
 def attempts(controller: Controller, node: str) -> list[facts_pb2.Attempt]:
-    return list(attempts_of(controller.replica.state, ROOT, f"nodes/{node}").attempts)
+    return list(attempts_in(controller.replica.state, ROOT, f"nodes/{node}").attempts)
 
 
 def desired(controller: Controller, node: str) -> node_pb2.DesiredState:

@@ -14,14 +14,11 @@ from controller.features.attention.checks.rollouts import check_rollout
 from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.api import RolloutMethods
 from controller.fleet.attention.rules import Limits
-from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.orders import approved, declared, next_revision
+from controller.fleet.rollout.orders import approved, next_revision
 from federation.errors import WrongState
-from federation.events.aspects import EXISTENCE, ROLLOUT, ROLLOUT_ORDER
-from federation.events.codec import ASPECTS
+from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER
 from federation.events.identifiers import Key
-from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.unit.controller.features.rollouts.two_people import (
@@ -157,44 +154,6 @@ async def test_a_conflict_brings_back_neither_an_approval_nor_the_lack_of_its_ne
         free = rollout_pb2.RolloutSpec(target=V2)
         with pytest.raises(WrongState, match="cannot be cleared"):
             await restore(await zone.lose(key, free, wide), FLEET_ADMIN)
-
-
-async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(
-    served: Controller,
-) -> None:
-    spec = rollout_pb2.RolloutSpec(target=V2, needs_approval=True, node_filter="id = n1")
-    order = facts_pb2.RolloutOrder(
-        action=rollout_pb2.ROLLOUT_ACTION_APPROVE,
-        number=1,
-        target_time=timestamp(1000),
-        target_principal="user:alice",
-    )
-    order.approved_target = declared(spec, order)
-
-    def draft(proposal: Proposal) -> None:
-        there = facts_pb2.Existence(exists=True)
-        for aspect, body in (("existence", there), ("rollout", spec), ("rollout_order", order)):
-            proposal.write(*SPEC[:2], ASPECTS[aspect], body, principal="user:alice")
-
-    await served.replica.journal().submit(draft)
-    await until(lambda: version_of(served, "n1") == "2.0")
-    await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE)
-    assert not (await shown(served)).awaits_approval
-    await edit(served, node_filter="")
-    await until_shown(served, waits)
-    assert not version_of(served, "n2")
-
-
-async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
-    served: Controller,
-) -> None:
-    spec = rollout_pb2.RolloutSpec(target=V2, node_filter="id = n1")
-    await write(served, SPEC, spec)
-    await write(served, Key(*SPEC[:2], EXISTENCE), facts_pb2.Existence(exists=True))
-    await write(served, ORDER, facts_pb2.RolloutOrder(target_principal="user:alice"))
-    await until(lambda: version_of(served, "n1") == "2.0")
-    await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))
-    await until(lambda: version_of(served, "n2") == "2.0")
 
 
 async def test_a_demand_above_holds_rollouts_of_software_and_their_undo(served: Controller) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.laying import MAX_ATTEMPTS
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, ROLLOUT_ATTEMPT, ROLLOUT_ORDER
+from federation.events.aspects import ACTUAL_STATE, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -300,35 +299,3 @@ async def test_a_node_forgets_only_attempts_that_decide_nothing(controller: Cont
     assert (len(kept), kept[0].rollout) == (MAX_ATTEMPTS, NAME)
     await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=named("v1")))
     assert (await until_shown(controller, COMPLETED, named("v0"))).waves[0].superseded == 1
-
-
-@pytest.mark.parametrize("has_succeeded", [True, False])
-async def test_the_pin_of_an_earlier_release_can_be_taken_back(
-    controller: Controller, has_succeeded: bool
-) -> None:
-    await add_nodes(controller, "n1")
-    earlier = facts_pb2.RolloutAttempt(
-        rollout=named("old"),
-        target="0000000001000-ab",
-        state="ROLLOUT_ATTEMPT_STATE_SUCCEEDED"
-        if has_succeeded
-        else "ROLLOUT_ATTEMPT_STATE_UPDATING",
-        begin_time=timestamp(time.time_ns() // 1_000_000),
-        wanted=V2,
-        known_version="1.0",
-    )
-
-    def pin(proposal: Proposal) -> None:
-        proposal.write(ROOT, "nodes/n1", DESIRED_STATE, V2, principal=earlier.rollout)
-        proposal.write(ROOT, "attempts/n1", ROLLOUT_ATTEMPT, earlier, principal="controller:old")
-
-    await submit(controller, pin)
-    await controller.replica.nodes.caught_up()
-    if has_succeeded:
-        await submit(controller, partial(report, node="n1", version="2.0"))
-        await start(controller, "back", undoes=earlier.rollout)
-    else:
-        await submit(
-            controller, partial(report, node="n1", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-        )
-    await until(lambda: desired(controller, "n1").target_version == "1.0")

@@ -56,11 +56,6 @@ def test_the_engine_and_the_advice_follow_the_same_limits(
     assert goes_on or reasons == [progress.reason]
 
 
-def test_an_upgrade_stops_no_rollout_whose_canary_had_failed() -> None:
-    earlier = rollout(RolloutWave(), first_rank=0)
-    assert not why_unsafe(earlier, [Counts(succeeded=9, failed=1), Counts()])
-
-
 def test_a_subtree_stops_at_a_number_but_not_at_a_share() -> None:
     waves = [Counts(failed=1), Counts()]
     assert why_unsafe(rollout(RolloutWave()), waves, is_whole=False)

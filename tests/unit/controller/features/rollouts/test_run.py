@@ -29,9 +29,9 @@ def test_a_reduced_budget_holds_also_in_the_domains_below() -> None:
     assert (updating[9], updating[-1]) == (10, 1)
 
 
-def test_a_retry_does_not_hide_the_failures_of_a_domain_that_knows_no_retries() -> None:
+def test_a_retry_hides_the_failures_of_a_domain_only_until_it_begins_the_new_round() -> None:
     order = facts_pb2.RolloutOrder(number=1, round=1, retry_round=1)
     retried = Declaration("top", "rollouts/r", rollout_pb2.RolloutSpec(), order)
-    for followed_order in (0, 1):
-        record = facts_pb2.RolloutRun(followed_order=followed_order, waves=[{"failed": 1}])
-        assert as_counted(record, retried, is_cut_off=False).waves[0].failed == followed_order
+    for own_round, failed in ((0, 0), (1, 1)):
+        record = facts_pb2.RolloutRun(round=own_round, waves=[{"failed": 1}])
+        assert as_counted(record, retried, is_cut_off=False).waves[0].failed == failed

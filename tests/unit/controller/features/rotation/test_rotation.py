@@ -115,7 +115,9 @@ async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
     assert keys_above(tree.credentials(ZONE))[0] != before[0]
 
 
-async def test_a_cut_off_zone_is_unknown_and_an_earlier_agent_is_named(tree: Tree) -> None:
+async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_named(
+    tree: Tree,
+) -> None:
     operator = tree.operator
     away, agent_key = await tree.add_node(REGION, "away")
     await tree.add_node(REGION, "earlier", follows=False)

@@ -26,8 +26,6 @@ from tests.unit.controller.rpc.neighbours import (
     OURS,
     THEIRS,
     bind_alice,
-    create_node,
-    forget_owners,
     neighbours,
     record,
     start_enforcing,
@@ -176,24 +174,3 @@ async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: P
             assert await blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
             with pytest.raises(ChunkMissing):
                 await blobs.get_owned(Owned(OURS, DIGEST))
-
-
-async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top = tree.add("global")
-        for domain in (OURS, THEIRS):
-            tree.add(domain, "global", master=top.name)
-        await top.start()
-        await until(lambda: len(top.replica.state.authority.records) == 3, "the domains")
-        await create_node(top, THEIRS, "foreign")
-        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
-        await name_document(top, THEIRS, "foreign")
-        await top.stop()
-        forget_owners(top)
-
-        await top.start()
-        assert await top.host.blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
-        await name_document(top, OURS, "own")
-        await top.stop()
-        await top.start()
-        assert await top.host.blobs.owners.reported.of(DIGEST) == {THEIRS}

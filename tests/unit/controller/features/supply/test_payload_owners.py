@@ -22,7 +22,6 @@ from tests.unit.controller.rpc.neighbours import (
     OURS,
     THEIRS,
     bind_alice,
-    forget_owners,
     neighbours,
     start_enforcing,
 )
@@ -160,17 +159,3 @@ async def test_a_bundle_brings_the_owners_of_its_payloads(tmp_path: Path) -> Non
         assert await gets(region, THEIRS, "controller")
         with pytest.raises(PayloadUnavailable):
             await gets(region, OURS, "controller")
-
-
-async def test_payloads_in_use_get_their_owners_once_after_an_upgrade(top: Controller) -> None:
-    await upload(top)
-    await declare(top, ADMIN, THEIRS)
-    await top.stop()
-    forget_owners(top)
-
-    await top.start()
-    assert await gets(top, THEIRS)
-    await declare(top, ALICE, OURS)
-    await top.stop()
-    await top.start()
-    assert not await gets(top, OURS)

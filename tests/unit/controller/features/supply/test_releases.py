@@ -18,9 +18,9 @@ from federation.events.aspects import (
     ARTIFACT,
     EXISTENCE,
     INVENTORY,
+    NODE_ATTEMPTS,
     RELEASE_CLAIM,
     ROLLOUT,
-    ROLLOUT_ATTEMPT,
 )
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -117,7 +117,7 @@ async def delete(at: Controller, name: str, *, force: bool = False) -> None:
     )
 
 
-async def from_earlier_log(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
+async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
     domain, id_ = name.split("/")
     await at.write(Key(domain, f"artifacts/{id_}", EXISTENCE), facts_pb2.Existence(exists=True))
     await at.write(Key(domain, f"artifacts/{id_}", ARTIFACT), spec)
@@ -199,16 +199,6 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
     await attention_for(top)
 
 
-async def test_one_content_as_two_versions_of_an_earlier_log_stays_in_force(
-    top: Controller,
-) -> None:
-    await from_earlier_log(top, "global/app", release(A))
-    await from_earlier_log(top, "za/app", renamed := release(A, version="2.0-za"))
-    await create(top, "zb/app", renamed)
-    index = AdmissionPolicy(top.state, 0).index
-    assert [index.earlier_version(zone, renamed) for zone in ("za", "zb")] == ["", "2.0"]
-
-
 @pytest.mark.parametrize("by", ["policy", "rollout"])
 async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
     top: Controller, by: str
@@ -222,9 +212,11 @@ async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
         )
         assert sent(top, "za").payload_digest == A
         await top.write(Key("global", "rollouts/r", EXISTENCE), facts_pb2.Existence(exists=True))
-        await top.write(Key("global", "rollouts/r", ROLLOUT), rollout_pb2.RolloutSpec(target=V2))
-        attempt = facts_pb2.RolloutAttempt(rollout="domains/global/rollouts/r")
-        await top.write(Key("za", "attempts/za", ROLLOUT_ATTEMPT), attempt)
+        spec = rollout_pb2.RolloutSpec(action={"apply_config": {"target_version": "2.0"}})
+        await top.write(Key("global", "rollouts/r", ROLLOUT), spec)
+        attempts = facts_pb2.NodeAttempts(count=1)
+        attempts.attempts.add(rollout="domains/global/rollouts/r", command_id="c1")
+        await top.write(Key("za", "nodes/za", NODE_ATTEMPTS), attempts)
     assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == ("2.0", "")
     await create(top, "global/app", release(B))
     assert sent(top, "za").payload_digest == B
@@ -272,20 +264,6 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
         assert [sent(each, "za").payload_digest for each in (root, zone)] == [A, A]
 
 
-async def test_what_an_earlier_log_declares_stays_in_force_and_is_not_replaced(
-    top: Controller,
-) -> None:
-    await policy(top, "global")
-    for name, digest in (("za/a", A), ("za/b", B)):
-        await from_earlier_log(top, name, release(digest))
-    assert (sent(top, "za").payload_digest, await held_back(top, "za")) == (A, "")
-    await policy(top, "za")
-    for digest in (B, C):
-        assert FOR_EVER in await why(create(top, "za/0", release(digest)))
-    await delete(top, "za/a", force=True)
-    assert "its artifact is deleted" in sent(top, "za").release.refusal
-
-
 async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(
     top: Controller,
 ) -> None:
@@ -328,25 +306,6 @@ async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
         assert "with other platforms" in await why(create(top, "za/app", copy))
 
 
-async def test_an_earlier_agent_gets_a_file_but_no_image_and_its_twin_says_why(
-    top: Controller,
-) -> None:
-    await machine(top, "za", "x86_64")
-    await machine(top, "zb", "x86_64", "zb")
-    for zone, spec in (("za", image("amd64")), ("zb", files(("amd64", "", A)))):
-        await create(top, f"{zone}/app", spec)
-        await policy(top, zone)
-        report = node_pb2.ActualState(components=[{"name": "app", "version": "1.0"}])
-        await top.write(Key(zone, f"nodes/{zone}", ACTUAL_STATE), report)
-    desired = DesiredStates(top.state)
-    plain = {zone: desired.for_earlier_agent(zone, zone, sent(top, zone)) for zone in ("za", "zb")}
-    assert plain["za"] == command_pb2.ApplyConfig(policy="p")
-    assert plain["zb"] == command_pb2.ApplyConfig(
-        policy="p", target_version="2.0", payload_digest=A
-    )
-    assert ("too old" in await held_back(top, "za"), await held_back(top, "zb")) == (True, "")
-
-
 async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
     top: Controller,
 ) -> None:
@@ -363,10 +322,10 @@ async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
 
 async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:
     large = bytes(MAX_SIGNATURES_BYTES)
-    await from_earlier_log(
+    await write_unchecked(
         top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}])
     )
-    await from_earlier_log(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
+    await write_unchecked(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
     await policy(top, "global")
     assert sent(top, "za").release.signatures == [b"1", b"22"]
 

@@ -42,31 +42,22 @@ async def open_tunnel(top: Controller) -> Any:
     return call
 
 
-@pytest.mark.parametrize(
-    ("hello", "cause"),
-    [
-        ({}, "zone-control takes no tunnels"),
-        ({"takes_tunnels": True, "sync_interval_ms": 60_000}, "no standing link to zone-control"),
-    ],
-)
-async def test_an_earlier_or_periodic_child_is_named(
-    top: Controller, hello: dict[str, Any], cause: str
-) -> None:
-    child = await linked(top, **hello)
-    with pytest.raises(grpc.aio.AioRpcError, match=cause):
+async def test_a_periodic_child_is_named(top: Controller) -> None:
+    child = await linked(top, sync_interval_ms=60_000)
+    with pytest.raises(grpc.aio.AioRpcError, match="no standing link to zone-control"):
         await (await open_tunnel(top)).read()
     child.call.cancel()
 
 
 async def test_a_controller_that_enforces_no_roles_vouches_for_none(top: Controller) -> None:
-    child = await linked(top, takes_tunnels=True)
+    child = await linked(top)
     call = await open_tunnel(top)
     assert not (await child.receive("tunnel")).role_checked
     call.cancel()
 
 
 async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Controller) -> None:
-    child = await linked(top, takes_tunnels=True)
+    child = await linked(top)
     call = await open_tunnel(top)
     asked = await child.receive("tunnel")
 
@@ -93,7 +84,7 @@ async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Control
 async def test_one_caller_has_a_limited_number_and_they_end_when_the_node_moves(
     top: Controller,
 ) -> None:
-    child, calls = await linked(top, takes_tunnels=True), []
+    child, calls = await linked(top), []
     for _ in range(MAX_TUNNELS_EACH):
         calls.append(await open_tunnel(top))
         await child.receive("tunnel")

@@ -44,8 +44,8 @@ class Ticking(Deliverer):
         return super().step(event, now_ms) + self.tick(now_ms)
 
 
-def opened(node: str, domain: str, *, keeps_commands: bool = True) -> LinkOpened:
-    return LinkOpened(node, domain, uuid.uuid4().bytes, keeps_commands)
+def opened(node: str, domain: str) -> LinkOpened:
+    return LinkOpened(node, domain, uuid.uuid4().bytes)
 
 
 def deliverer(rewound_ms: int | None = None) -> Deliverer:
@@ -152,25 +152,6 @@ def test_nothing_is_sent_again_over_a_link_that_lives() -> None:
     core.step(seen(replace(command(), expire_ms=expire_ms)), NOW_MS)
     assert core.next_due_ms() == expire_ms
     assert core.step(link, expire_ms - 1) == []
-
-
-def test_an_agent_that_may_drop_a_command_gets_it_again_with_growing_pauses() -> None:
-    core, expire_ms = deliverer(), NOW_MS + 3_600_000
-    core.step(opened("n1", "zone", keeps_commands=False), NOW_MS)
-    core.step(seen(replace(command(), expire_ms=expire_ms)), NOW_MS)
-    times, attempts = [], []
-    for at_ms in range(NOW_MS, expire_ms, 1000):
-        for _, _, attempt in sent(core.tick(at_ms)):
-            times.append(at_ms)
-            attempts.append(attempt)
-    pauses = [b - a for a, b in zip([NOW_MS, *times], times, strict=False)]
-    assert attempts == list(range(2, len(times) + 2))
-    assert len(times) >= 3
-    assert pauses == sorted(pauses)
-    assert pauses[0] == 120_000
-    assert states(core.step(answered(S.SUCCEEDED), expire_ms - 1)) == [("n1", S.SUCCEEDED, "")]
-    assert core.tick(expire_ms + 1) == []
-    assert core.open_count() == 0
 
 
 def test_at_least_once_is_sent_again_over_a_new_link() -> None:

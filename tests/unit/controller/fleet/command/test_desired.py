@@ -173,10 +173,11 @@ def test_an_update_by_a_rollout_uses_the_whole_window_and_an_emergency_needs_non
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="1.4.7"))
     window = node_pb2.Constraints(maintenance_window="Sun 02:00-04:00")
     write(root, f"domains/{ROOT}", domain_spec=domain_pb2.DomainSpec(constraints=window))
-    updating = facts_pb2.RolloutAttempt(
+    updating = facts_pb2.NodeAttempts(count=1)
+    updating.attempts.add(
         rollout=f"domains/{ROOT}/rollouts/r1", state=facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING
     )
-    write(root, "attempts/n1", rollout_attempt=updating)
+    write(root, "nodes/n1", node_attempts=updating)
     desired, end_ms = DesiredStates(root.state), SUNDAY_MS + 4 * HOUR_MS
     assert desired.maintained_state(ROOT, "n1", end_ms - 60_000).apply.target_version == "1.4.7"
     assert desired.maintained_state(ROOT, "n1", end_ms).apply == command_pb2.ApplyConfig()

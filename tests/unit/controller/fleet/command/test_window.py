@@ -70,7 +70,7 @@ class Zone:
     def link(self, node: str) -> None:
         self._opened += 1
         self.links[node] = str(self._opened).encode()
-        self.step(LinkOpened(node, "zone", self.links[node], keeps_commands=True))
+        self.step(LinkOpened(node, "zone", self.links[node]))
 
     def issue(self, nodes: tuple[str, ...], semantics: Semantics = Semantics.AT_LEAST_ONCE) -> str:
         name = f"c{len(self.commands):03}"

@@ -12,8 +12,6 @@ from controller.fleet.supply.applications import compare_updater
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2
 
-EARLIER = node_pb2.ActualState(reported_version="1")
-
 
 def report(**web: Any) -> node_pb2.ActualState:
     components = [{"name": "web", "is_application": True, **web}] if web else []
@@ -30,8 +28,7 @@ def report(**web: Any) -> node_pb2.ActualState:
         ("files", report(updater="purged", updates=[{"reason": "unsigned"}]), "drift unsigned"),
         ("systemd", report(), "drift the node's owner has not allowed"),
         ("removed", report(is_application=False), "drift web is declared in the node's own"),
-        ("files", EARLIER, "drift its agent is too old"),
-        ("removed", EARLIER, "unknown"),
+        ("files", node_pb2.ActualState(), "unknown"),
         ("files", report(updater=""), "unknown"),
     ],
 )

@@ -191,11 +191,6 @@ async def test_a_child_that_has_never_asked_gets_what_its_nodes_need(tmp_path: P
         await take(zone, volume)
         assert feeds_at(zone) == {"PyPI": (3, 1)}
 
-        zone.links.feeds.bundled = None  # As an earlier release.
-        await top.start()
-        await carry(zone, top)
-        assert not await carry(top, zone, full=True)
-
 
 async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:  # noqa: F811
     second = await replicas.start("r2")

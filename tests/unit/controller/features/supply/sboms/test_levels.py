@@ -151,7 +151,7 @@ async def test_naming_the_sbom_of_another_zone_gives_no_right(tmp_path: Path) ->
         chunks = [chunk.digest for chunk in foreign.chunks]
         for domain, gets in (("ours", False), ("theirs", True)):
             child = PlayedChild(top, f"{domain}-control", domain)
-            await child.begin(serves_sboms=True)
+            await child.begin()
             for claimed, sbom in (
                 ("ours", own),
                 ("ours", foreign),

@@ -1,0 +1,28 @@
+"""The format of `controller.data_dir`. Every command checks it before it writes there."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from controller.config.sections import ConfigError
+from controller.eventlog.local_log import OWN_ETCD, SQLITE
+from controller.replica.continuity import WITNESS_FILE
+from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
+
+DATA_FORMAT = DirectoryFormat(
+    version=1,
+    data_files=(WITNESS_FILE, "store.sqlite", SQLITE, OWN_ETCD),
+    start_over="set the controller up again with `souverix-controller init` or `join`",
+)
+
+
+def check_data_format(data_dir: Path) -> None:
+    """Raises `ConfigError` if this build cannot use `data_dir`. Writes nothing."""
+    try:
+        DATA_FORMAT.check(data_dir)
+    except UnsupportedFormat as error:
+        raise ConfigError(f"controller.data_dir {error}") from error
+    except OSError as error:
+        raise ConfigError(
+            f"controller.data_dir {data_dir} cannot be read: {error.strerror}"
+        ) from error

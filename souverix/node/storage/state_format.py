@@ -1,0 +1,27 @@
+"""The format of the state directory. Every program checks it before it writes there."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
+from souverix.node.errors import StateDirUnusable
+
+STATE_FORMAT = DirectoryFormat(
+    version=1,
+    data_files=("agent.db", "relay.db"),
+    start_over="enroll this machine again with `souverix-node join`",
+)
+"""New tables and nullable columns keep the version: after a failed self-update, the previous agent must still start."""
+
+
+def check_state_format(path: Path) -> None:
+    """Raises StateDirUnusable if this build cannot use the state directory at `path`. Writes nothing."""
+    try:
+        STATE_FORMAT.check(path)
+    except UnsupportedFormat as error:
+        raise StateDirUnusable(str(error)) from error
+    except OSError as error:
+        raise StateDirUnusable(
+            f"cannot use {path} as state directory: {error.strerror}; name another with --state-dir"
+        ) from error

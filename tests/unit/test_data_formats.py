@@ -1,0 +1,123 @@
+"""Data of another format is refused with a message that says what to do, and stays as it is."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from controller import app
+from controller.config.file import load_config
+from controller.config.sections import ConfigError
+from controller.main import main as controller_main
+from controller.replica.configured_log import locked, open_log
+from souverix.formats.data_directory import FORMAT_FILE
+from souverix.node.errors import StateDirUnusable
+from souverix.node.storage.statedir import StateDir, open_to_read
+
+PRE_RELEASE = "pre-release build .* nothing was changed.* move the directory away"
+
+
+def snapshot(directory: Path) -> dict[Path, tuple[int, int, bytes]]:
+    """Returns the mode, modification time and content of a directory and of everything in it."""
+    return {
+        path: (
+            path.stat().st_mode,
+            path.stat().st_mtime_ns,
+            path.read_bytes() if path.is_file() else b"",
+        )
+        for path in (directory, *directory.rglob("*"))
+    }
+
+
+@pytest.fixture
+def data_dir(tmp_path: Path) -> Path:
+    """An empty directory, whose mode a program would change."""
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data").chmod(0o755)
+    return tmp_path / "data"
+
+
+@pytest.fixture
+def config_file(data_dir: Path) -> Path:
+    file = data_dir.with_name("global.toml")
+    file.write_text(
+        f"""
+        [controller]
+        id = "global-control"
+        domain = "global"
+        data_dir = "{data_dir}"
+        [log]
+        kind = "sqlite"
+        [trust]
+        root_public_key = "{"00" * 32}"
+        genesis = "genesis.bin"
+        """
+    )
+    return file
+
+
+@pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "witness.json", "store.sqlite"])
+async def test_a_controller_refuses_a_pre_release_directory(
+    data_dir: Path, config_file: Path, entry: str
+) -> None:
+    (data_dir / entry).write_bytes(b"old")
+    before, config = snapshot(data_dir), load_config(config_file)
+    with pytest.raises(ConfigError, match=PRE_RELEASE):
+        await app.serve(config)
+    with pytest.raises(ConfigError, match=PRE_RELEASE):
+        async with open_log(config):
+            pass
+    with pytest.raises(ConfigError, match=PRE_RELEASE), locked(data_dir):
+        pass
+    assert snapshot(data_dir) == before
+
+
+@pytest.mark.parametrize("command", [["check"], ["issue-user", "alice", "--out", "alice"]])
+def test_controller_commands_refuse_a_pre_release_directory(
+    data_dir: Path, config_file: Path, command: list[str]
+) -> None:
+    (data_dir / "witness.json").write_bytes(b"old")
+    before = snapshot(data_dir)
+    result = CliRunner().invoke(controller_main, [*command, "--config", str(config_file)])
+    assert result.exit_code != 0
+    assert "pre-release build" in result.output
+    assert snapshot(data_dir) == before
+
+
+async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
+    data_dir: Path, config_file: Path
+) -> None:
+    (data_dir / "keys").mkdir()
+    for nonce in (b"a" * 16, b"b" * 16):
+        async with open_log(load_config(config_file)) as log:
+            assert (await log.open(nonce)).nonce == b"a" * 16
+
+
+@pytest.mark.parametrize("open_state", [StateDir.open, open_to_read])
+@pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("2", "has format 2, but")])
+def test_agents_and_relays_refuse_another_format(
+    data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str
+) -> None:
+    (data_dir / "agent.db").write_bytes(b"old")
+    if version:
+        (data_dir / FORMAT_FILE).write_text(version)
+    before = snapshot(data_dir)
+    with pytest.raises(StateDirUnusable, match=message):
+        open_state(data_dir)
+    assert snapshot(data_dir) == before
+
+
+def test_a_format_file_is_neither_waited_for_nor_followed(data_dir: Path, tmp_path: Path) -> None:
+    """The updater service reads the file as root, and does not trust the agent that owns it."""
+    os.mkfifo(data_dir / FORMAT_FILE)
+    with pytest.raises(StateDirUnusable, match="an unknown format"):
+        StateDir.open(data_dir)
+    (data_dir / FORMAT_FILE).unlink()
+    (tmp_path / "elsewhere").write_text("1")
+    (data_dir / FORMAT_FILE).symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(StateDirUnusable, match="symbolic link"):
+        StateDir.open(data_dir)
