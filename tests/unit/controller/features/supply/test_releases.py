@@ -264,6 +264,17 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
         assert [sent(each, "za").payload_digest for each in (root, zone)] == [A, A]
 
 
+async def test_the_first_reported_model_counts_unless_one_is_registered(top: Controller) -> None:
+    await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
+    await policy(top, "global")
+    inventory = INVENTORY.message(architecture="aarch64", first_hardware={"model": "gw-100"})
+    for node, registered, digest in (("gw", "", C), ("pi", "pi-5", B)):
+        await add_node(top, "za", node, registered)
+        await machine(top, node, "aarch64")
+        await top.write(Key("za", f"nodes/{node}", INVENTORY), inventory)
+        assert sent(top, node, "za").payload_digest == digest
+
+
 async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(
     top: Controller,
 ) -> None:
