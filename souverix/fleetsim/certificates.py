@@ -24,19 +24,19 @@ class SimulatedCertificates:
             self._authority: Authority = read_authority(authority, None, datetime.now(UTC))
         except (TrustError, CertificateRefused) as error:
             raise SettingsInvalid(f"authority: {error}") from error
-        self._issued: dict[str, Credentials] = {}
+        self._issued: dict[tuple[Kind, str], Credentials] = {}
 
-    def of(self, node: str) -> Credentials:
-        """The certificate of a node, which is renewed after half of its lifetime."""
+    def of(self, name: str, kind: Kind = Kind.NODE) -> Credentials:
+        """The certificate of a node or user, which is renewed after half of its lifetime."""
         now = datetime.now(UTC)
-        current = self._issued.get(node)
+        current = self._issued.get((kind, name))
         if current is not None:
             begun, ends = current.leaf.not_valid_before_utc, current.leaf.not_valid_after_utc
             if now < begun + (ends - begun) / 2:
                 return current
         key = new_tls_key()
-        leaf = self._authority.issue(key.public_key(), Kind.NODE, node, now)
+        leaf = self._authority.issue(key.public_key(), kind, name, now)
         chain = (leaf, *self._authority.intermediates)
         fresh = Credentials(key, chain, self._authority.certificates[-1:])
-        self._issued[node] = fresh
+        self._issued[kind, name] = fresh
         return fresh

@@ -19,7 +19,7 @@ from souverix.fleetsim.certificates import SimulatedCertificates
 from souverix.fleetsim.faults import LABEL, SCENARIOS, FaultProfile, Misbehaviour, faults_of
 from souverix.fleetsim.faulty_calls import Tally, with_faults
 from souverix.fleetsim.host import SyntheticHost
-from souverix.fleetsim.operator import follow_versions, register
+from souverix.fleetsim.operator import USER, follow_versions, register
 from souverix.node.agent import Agent
 from souverix.node.clock import Clock, first_set
 from souverix.node.errors import SettingsInvalid, StateUnavailable
@@ -31,6 +31,7 @@ from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, StateDir, in_memory
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 
 START_SPREAD_S = 1.0
@@ -209,7 +210,11 @@ class Fleet:
         return certificate
 
     def _tls(self) -> ClientTls | None:
-        return self._certificate.to_controller() if self._certificate else None
+        """Returns the TLS settings for API calls, which a relay's certificate does not allow."""
+        if self._certificates is None:
+            return None
+        credentials = self._certificates.of(USER, Kind.USER)
+        return ClientTls.of(credentials, credentials.controller_name())
 
     @asynccontextmanager
     async def _diallers(self, stop: asyncio.Event) -> AsyncIterator[Callable[[int], Dialler]]:

@@ -29,7 +29,10 @@ POLL_INTERVAL_S = 2.0
 MAX_CHECKED_NODES = 200
 """Most drifting nodes checked each time; the others follow later."""
 
-_PRINCIPAL = (("souverix-principal", "user:fleet-generator"),)
+USER = "fleet-generator"
+"""The user who makes these calls. With RBAC, this user needs a role in the domain."""
+
+_PRINCIPAL = (("souverix-principal", f"user:{USER}"),)
 
 
 class NotRegistered(OperatorActionRequired):

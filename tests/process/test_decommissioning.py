@@ -1,26 +1,24 @@
-"""A node is decommissioned by its controller and its agent: in order, and in an emergency."""
+"""Decommissioning runs the owner's hooks to completion, even if the agent is killed in the middle."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from souverix.trust.identity import Kind
-from souverix.v1 import audit_pb2, lifecycle_pb2, node_pb2, revocation_pb2
-from tools.lab.clients import Clients
+from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT = "global"
+PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 
-#: The owner's program. It works in the test's directories only. Its first export and its first wipe never end.
+#: The owner's hook for all steps. Its first export and its first wipe never finish.
 PROGRAM = """\
 #!/bin/sh
 set -eu
@@ -37,136 +35,87 @@ fi
 """
 
 
-@dataclass
-class Fleet:
-    """A controller with its nodes."""
-
-    federation: LocalFederation
-    clients: Clients
-    program: Path
-    settings: Path
-    certificates: dict[str, Path] = field(default_factory=dict)
-
-    def start(self, node: str) -> RunningProcess:
-        """Starts an agent with the certificate that the node has, which may be wiped."""
-        listener = self.federation.enrollment_address(ROOT)
-        options = ("--config", str(self.settings), "--enrollment", listener)
-        return self.federation.start_agent(ROOT, node, *options, tls=self.tls(node))
-
-    def tls(self, node: str) -> Path:
-        if node not in self.certificates:
-            self.certificates[node] = self.federation.certificates.issue(ROOT, Kind.NODE, node)
-        return self.certificates[node]
-
-    def files(self, node: str) -> Path:
-        """The directory in which the owner's programs of a node run."""
-        return self.federation.directory / f"agent-{node}" / "decommissioning"
-
-    def lifecycle(self, node: str) -> lifecycle_pb2.LifecycleState:
-        request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
-        found: node_pb2.Node = self.clients.stub.GetNode(request, timeout=DEADLINE_S).node
-        return found.lifecycle
-
-    def move(self, node: str, transition: str) -> None:
-        request = node_pb2.TransitionNodeRequest(
-            name=f"nodes/{node}",
-            transition=f"LIFECYCLE_TRANSITION_{transition}",
-            reason="end of life",
-        )
-        self.clients.stub.TransitionNode(request, timeout=DEADLINE_S)
-
-    def wait_until_in(self, node: str, phase: str) -> None:
-        number = lifecycle_pb2.LifecyclePhase.Value(f"LIFECYCLE_PHASE_{phase}")
-        wait_until(lambda: self.lifecycle(node).phase == number, f"{node} in {phase}")
-
-
-@pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    directory = tmp_path_factory.mktemp("federation")
-    program, settings = directory / "program", directory / "node.toml"
-    program.write_text(PROGRAM)
-    program.chmod(0o700)
-    settings.write_text(
-        f'[decommissioning]\nmove_workload = "{program}"\nexport_data = "{program}"\nwipe_data = "{program}"\n'
-        f'[components.gateway]\nupdater = "{program}"\n'
-    )
-    plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
-    federation = LocalFederation(
-        directory, plans, secured=True, admins=["user:operator"], enrolling=[ROOT]
-    )
-    with federation:
+@pytest.fixture
+def federation(tmp_path: Path) -> Iterator[LocalFederation]:
+    """A controller, and the hook and settings for a node."""
+    hook = tmp_path / "hook"
+    hook.write_text(PROGRAM)
+    hook.chmod(0o700)
+    (tmp_path / "node.toml").write_text(f"""\
+[decommissioning]
+move_workload = "{hook}"
+export_data = "{hook}"
+wipe_data = "{hook}"
+[components.gateway]
+updater = "{hook}"
+""")
+    with LocalFederation(tmp_path, PLANS) as federation:
         federation.start_all()
-        with Clients(federation.address(ROOT), federation.client_tls(ROOT)) as clients:
-            clients.wait_until_connected()
-            yield Fleet(federation, clients, program, settings)
+        yield federation
 
 
-def test_a_node_leaves_by_itself_although_its_agent_is_killed(fleet: Fleet) -> None:
-    agent = fleet.start("edge-7")
-    wait_until(lambda: "edge-7" in _nodes(fleet), "the node enrolled")
-    fleet.wait_until_in("edge-7", "ACTIVE")
-    fleet.move("edge-7", "BEGIN_DECOMMISSION")
-    calls = fleet.files("edge-7") / "calls"
-    both = ["move-workload", "export-data"]
-    wait_until(lambda: calls.exists() and calls.read_text().split() == both, "the export begun")
+def start_agent(federation: LocalFederation, tls: Path | None = None) -> RunningProcess:
+    settings, enrollment = federation.directory / "node.toml", federation.enrollment_address(ROOT)
+    return federation.start_agent(
+        ROOT, "edge-1", f"--config={settings}", f"--enrollment={enrollment}", tls=tls
+    )
+
+
+def revocations(ctl: Ctl) -> list[str]:
+    return [entry["id"] for entry in ctl("get", "revocations", "-o", "json").json["revocations"]]
+
+
+def test_an_interrupted_export_is_repeated(federation: LocalFederation, tmp_path: Path) -> None:
+    ctl, agent = Ctl.at(federation, ROOT), start_agent(federation)
+    ctl("wait", "node", "edge-1", "--for", "phase=ACTIVE")
+    ctl("set", "lifecycle", "edge-1", "begin-decommission", "--reason", "end of life")
+    calls = tmp_path / "agent-edge-1/decommissioning/calls"
+    wait_until(lambda: calls.exists() and "export-data" in calls.read_text(), "the first export")
+
     agent.kill()
-    fleet.start("edge-7")
-    fleet.wait_until_in("edge-7", "RETIRED")
-    assert calls.read_text().split() == [*both, "export-data"]
+    start_agent(federation)
 
-    request = audit_pb2.ListAuditEntriesRequest(domain=ROOT)
-    entries = fleet.clients.stub.ListAuditEntries(request, timeout=DEADLINE_S).entries
-    records = [entry.record for entry in entries]
-    steps = {r.reason: r.details for r in records if r.action == "node.decommission_step"}
+    ctl("wait", "node", "edge-1", "--for", "phase=RETIRED")
+    assert calls.read_text().split() == ["move-workload", "export-data", "export-data"]
+    records = [entry["record"] for entry in ctl("get", "audit", "-o", "json").json["entries"]]
+    steps = {
+        record["reason"]: record
+        for record in records
+        if record["action"] == "node.decommission_step"
+    }
     assert len(steps) == 4
     digest = hashlib.sha256(b"all that it knew").hexdigest()
-    assert steps["DECOMMISSION_STEP_DATA_EXPORTED"]["digest"] == f"sha256:{digest}"
-    revoked = fleet.clients.stub.ListRevocations(revocation_pb2.ListRevocationsRequest())
-    assert [each.id for each in revoked.revocations] == ["identity-node-edge-7"]
+    assert steps["DECOMMISSION_STEP_DATA_EXPORTED"]["details"]["digest"] == f"sha256:{digest}"
+    assert revocations(ctl) == ["identity-node-edge-1"]
 
 
-def test_a_lost_node_wipes_itself_although_its_agent_is_killed(fleet: Fleet) -> None:
-    data, wiping = (fleet.program.with_name(f"program.{name}") for name in ("data", "wiping"))
-    data.write_text("all that it knew")
-    agent = fleet.start("edge-8")
-    wait_until(lambda: "edge-8" in _nodes(fleet), "the node enrolled")
-    fleet.wait_until_in("edge-8", "ACTIVE")
-    fleet.move("edge-8", "BEGIN_EMERGENCY_DECOMMISSION")
-    revoked = fleet.clients.stub.ListRevocations(revocation_pb2.ListRevocationsRequest())
-    assert "identity-node-edge-8" in [each.id for each in revoked.revocations]
-    assert fleet.lifecycle("edge-8").wipe_not_confirmed
+def test_an_interrupted_wipe_is_completed(federation: LocalFederation, tmp_path: Path) -> None:
+    data, state_dir = tmp_path / "hook.data", tmp_path / "agent-edge-1"
+    data.touch()
+    tls = federation.enroll(ROOT, Kind.NODE, "edge-1")
+    ctl, agent = Ctl.at(federation, ROOT), start_agent(federation, tls)
+    ctl("wait", "node", "edge-1", "--for", "phase=ACTIVE")
 
-    wait_until(wiping.exists, "the owner's program called")
-    state_dir = fleet.federation.directory / "agent-edge-8"
-    assert not (fleet.tls("edge-8") / "identity.pem").exists()
+    def is_wipe_pending() -> bool:
+        return (
+            "wipeNotConfirmed"
+            in ctl("get", "node", "edge-1", "-o", "json").json["node"]["lifecycle"]
+        )
+
+    ctl("set", "lifecycle", "edge-1", "begin-emergency-decommission", "--reason", "stolen")
+    assert revocations(ctl) == ["identity-node-edge-1"]
+    wait_until((tmp_path / "hook.wiping").exists, "the first wipe")
+    assert not (tls / "identity.pem").exists()
     assert not (state_dir / "agent.db").exists()
-    assert fleet.lifecycle("edge-8").wipe_not_confirmed
+    assert is_wipe_pending()
+
     agent.kill()
-    agent = fleet.start("edge-8")
-    fleet.wait_until_in("edge-8", "RETIRED")
-    assert not fleet.lifecycle("edge-8").wipe_not_confirmed
+    agent = start_agent(federation, tls)
+
+    ctl("wait", "node", "edge-1", "--for", "phase=RETIRED")
+    assert not is_wipe_pending()
     assert not data.exists()
     assert agent.process.wait(DEADLINE_S) == 0
     agent.kill()
     assert {path.name for path in state_dir.iterdir()} == {"lock", "wipe.json"}
-    assert fleet.start("edge-8").process.wait(DEADLINE_S) == 2
-
-
-def test_a_node_that_was_away_wipes_itself_when_it_comes_back(fleet: Fleet) -> None:
-    """Its certificate has expired meanwhile."""
-    fleet.program.with_name("program.wiping").touch()
-    fleet.program.with_name("program.data").touch()
-    fleet.clients.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="edge-9"))
-    begun = datetime.now(UTC) - timedelta(days=30)
-    fleet.certificates["edge-9"] = fleet.federation.certificates.issue(
-        ROOT, Kind.NODE, "edge-9", at=begun, life=timedelta(days=1)
-    )
-    fleet.move("edge-9", "BEGIN_EMERGENCY_DECOMMISSION")
-    fleet.start("edge-9")
-    fleet.wait_until_in("edge-9", "RETIRED")
-    assert not (fleet.tls("edge-9") / "identity.pem").exists()
-
-
-def _nodes(fleet: Fleet) -> list[str]:
-    listed = fleet.clients.stub.ListNodes(node_pb2.ListNodesRequest(), timeout=DEADLINE_S)
-    return [node.id for node in listed.nodes]
+    assert start_agent(federation, tls).process.wait(DEADLINE_S) == 2

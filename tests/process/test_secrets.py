@@ -1,123 +1,87 @@
-"""A secret is written at the top, for nodes of a zone. Afterwards it is looked for in every file of the federation, in
-bundles and audit exports, and in what the command line shows.
-"""
+"""Secrets on a node with an updater: only the component can read them, and its output is masked."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Any
 
-import pytest
-
-from souverix.trust.identity import Kind
-from tests.process.ctl import Ctl
+from tests.process.ctl import Ctl, run_controller
 from tests.process.secret_search import files_with, shows
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually
 
-TOP, ZONE = "global", "edge-zone-a1"
-#: One node has a component, and the other one keeps its configuration as a file.
-GATEWAY, SENSOR = "gw-1", "sensor-1"
+ROOT = "global"
+PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 
-FIRST, SECOND = "correct horse battery", "staple it to the wall"
-#: A value that is not secret. The search must find it, or it would find no secret either.
+OLD, CURRENT, OWN = "correct horse battery", "staple it to the wall", "for this node only"
+#: The component's health check fails with this password, and prints it.
+WRONG = "wrong and printed"
+#: A value that is not secret. Finding it proves that the search can look into a file.
 PUBLIC = "nothing to hide here"
 
 
-@dataclass
-class Running:
-    federation: LocalFederation
-    top: Ctl
-    #: The directory of the gateway's component.
-    component: Path
+def test_only_the_component_can_read_its_secrets(tmp_path: Path) -> None:
+    searched, settings, log = tmp_path / "federation", tmp_path / "node.toml", tmp_path / "gw.log"
+    config = searched / "gateway/config.json"
+    config.parent.mkdir(parents=True)
+    settings.write_text(f"""\
+logs = ["{log}"]
+[components.gateway]
+updater = "files"
+environment = {{ DIRECTORY = "{config.parent}", CHECK = "! grep wrong {config}" }}
+healthy_s = 0.1
+start_timeout_s = 2
+""")
 
-    def node(self, node: str) -> Any:
-        found = self.top("get", "nodes", "--subtree", "-o", "json").json.get("nodes", [])
-        return next((each for each in found if each["id"] == node), {})
+    def secret(key: str, text: str) -> str:
+        (tmp_path / "secret").write_text(text)
+        return f"--secret={key}={tmp_path / 'secret'}"
 
-    def is_active(self, node: str) -> bool:
-        return bool(self.node(node)["lifecycle"]["phase"] == "LIFECYCLE_PHASE_ACTIVE")
-
-    def has_key(self, node: str) -> bool:
-        """Whether the top knows the node's key for secrets."""
-        return "encryptionKey" in self.node(node).get("agentKey", {})
-
-    def is_configured(self, node: str, digest: str) -> bool:
-        """Whether the node reports a configuration with this hash."""
-        return bool(self.node(node).get("actualState", {}).get("configHash") == digest)
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    plans = [
-        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, log="sqlite"),
-    ]
-    directory = tmp_path_factory.mktemp("federation")
-    federation = LocalFederation(directory, plans, secured=True, admins=["user:operator"])
-    component = directory / "gateway"
-    component.mkdir()
-    settings = directory / "node.toml"
-    settings.write_text(
-        f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{component}' }}\n"
-        "healthy_s = 0.1\ninspect_interval_s = 0.5\n"
-    )
-    with federation:
+    with LocalFederation(searched, PLANS) as federation:
+        federation.configure(ROOT, 'backup.encrypt_to = ""')
         federation.start_all()
-        federation.start_agent(ZONE, GATEWAY, "--config", str(settings))
-        federation.start_agent(ZONE, SENSOR, "--report-interval", "0.5")
-        operator = federation.certificates.leaf(TOP, Kind.USER, "operator")
-        top = Ctl(federation.server(TOP), SOUVERIX_TLS=str(operator))
-        found = Running(federation, top, component)
-        for node in (GATEWAY, SENSOR):
-            wait_until(partial(found.has_key, node), f"the key of {node}")
-            # Until then, its etag changes by itself.
-            wait_until(partial(found.is_active, node), f"{node} active")
-        yield found
+        federation.start_agent(ROOT, "gw", "--config", str(settings))
+        ctl = Ctl.at(federation, ROOT)
+        ctl("wait", "node", "gw", "--for", "phase=ACTIVE")
+        eventually(
+            lambda: ctl("set", "desired-state", "gw", secret("own", OWN), f"--config=note={PUBLIC}")
+        )
+        for verb, password in (("create", OLD), ("set", CURRENT)):
+            ctl(verb, "policy", "global/base", secret("password", password))
+            ctl("command", "apply-desired", "gw", "--wait")
+            assert json.loads(config.read_text()) == {
+                "password": password,
+                "own": OWN,
+                "note": PUBLIC,
+            }
+            ctl("wait", "node", "gw", "--for", "drift.state=IN_SPEC")
 
+        wrong = ("command", "apply-config", "--domain", ROOT, secret("password", WRONG))
+        failed = ctl(*wrong, "--wait", "-o", "json", code=1).out
+        assert "ROLLED_BACK" in failed.upper()
+        assert "[secret]" in failed
+        assert json.loads(config.read_text())["password"] == CURRENT
 
-def test_only_the_nodes_programs_can_read_a_secret(running: Running, tmp_path: Path) -> None:
-    top, secret = running.top, tmp_path / "secret"
-    top("set", "domain", ZONE, "--drift-correction", "correct")
-    given = (f"note={json.dumps(PUBLIC)}", "--secret", f"db.password={secret}")
-    for text in (FIRST, SECOND):
-        secret.write_text(text + "\n")
-        for node in (GATEWAY, SENSOR):
-            declared = top("set", "desired-state", node, "--config", *given, "-o", "json")
-            assert f"/node/{node}" in declared.err
-            digest = declared.json["node"]["desiredState"]["configHash"]
-            wait_until(partial(running.is_configured, node, digest), f"{node} configured")
-            assert running.node(node)["drift"]["state"] == "DRIFT_STATE_IN_SPEC"
+        log.write_text(f"AUTH {CURRENT}, previously {OLD}")
+        ctl("command", "collect-logs", "gw", "--wait")
+        archive = searched / "logs.tar.gz"
+        eventually(lambda: ctl("get", "blob", "gw", "--name", "logs", "--out", str(archive)))
+        assert shows(archive.read_bytes(), "AUTH [secret], previously [secret]")
 
-    read = {"gateway/config.json", f"agent-{SENSOR}/config/default.json"}
-    handed_over = {f"agent-{GATEWAY}/components/gateway/config.json"}
-    assert files_with(running.federation.directory, SECOND) == read | handed_over
-    assert files_with(running.federation.directory, FIRST) == set()
-    assert json.loads((running.component / "config.json").read_text())["db"]["password"] == SECOND
+        ctl("backup", "create", "--out", str(searched / "backup.tar"))
+        run_controller(
+            "support-bundle",
+            f"--config={federation.config_path(ROOT)}",
+            f"--out={searched}/support.tar.gz",
+        )
+        assert (searched / "support.tar.gz").exists()
+        (searched / "node.json").write_text(ctl("describe", "node", "gw", "-o", "json").out)
 
-    export = ("bundle", "export", "--full", "--to", f"{ZONE}-control")
-    top(*export, "--out", str(tmp_path / "bundle"))
-    top("audit", "export", "--out", str(tmp_path / "audit.svxb"))
-    [bundle] = (tmp_path / "bundle").iterdir()
-    verbs = (
-        ("describe", "node"),
-        ("get", "node"),
-        ("get", "drift"),
-        ("get", "history"),
-    )
-    seen = [top(*verb, node, "-o", "json").out for verb in verbs for node in (GATEWAY, SENSOR)]
-    seen.append(top("get", "audit", "-o", "json").out)
-    told = [text.encode() for text in seen]
-    told += [bundle.read_bytes(), (tmp_path / "audit.svxb").read_bytes()]
-    assert not any(shows(data, text) for data in told for text in (FIRST, SECOND))
+        @eventually
+        def _() -> None:
+            readers = {"gateway/config.json", "agent-gw/components/gateway/config.json"}
+            assert files_with(searched, CURRENT) == files_with(searched, OWN) == readers
+            assert files_with(searched, OLD) == files_with(searched, WRONG) == set()
 
-    assert shows(bundle.read_bytes(), PUBLIC), "the search looks into bundles"
-    for domain in (TOP, ZONE):
-        data_dir = running.federation.data_dir(domain).relative_to(running.federation.directory)
-        found = files_with(running.federation.directory, PUBLIC)
-        assert any(file.startswith(str(data_dir)) for file in found), "and into logs"
+        assert "backup.tar" in files_with(searched, PUBLIC)

@@ -13,7 +13,6 @@ import pytest
 
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.release_statements import sign_envelope
-from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.archives import tar_of
 from tests.process.ctl import Ctl
@@ -21,8 +20,7 @@ from tests.signers import Signer, pins
 from tests.unit.controller.features.supply.signers import provenance
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan
-from tools.lab.link_proxy import LinkProxy
+from tools.lab.link_proxy import LinkProxy, linked_zone
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 REASONS = Path(__file__).parents[2] / "docs/develop/requirements/empty-fields.md"
@@ -113,9 +111,7 @@ class Life:
     filled: set[str] = field(default_factory=set)
 
     def ctl(self, command: str, at: str = ZONE) -> str:
-        certificate = self.federation.certificates.leaf(at, Kind.USER, "operator")
-        ctl = Ctl(self.federation.server(at), SOUVERIX_TLS=str(certificate))
-        return ctl(*command.split(), "--timeout", f"{DEADLINE_S:g}s").out
+        return Ctl.at(self.federation, at)(*command.split()).out
 
     def file(self, name: str, content: object) -> Path:
         path = self.federation.directory / "host" / name
@@ -170,19 +166,10 @@ class Life:
 
 @pytest.fixture
 def life(tmp_path: Path) -> Iterator[Life]:
-    plans = [
-        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, log="sqlite"),
-    ]
-    lab = LocalFederation(tmp_path, plans, lease_ttl_s=30, secured=True, admins=["user:operator"])
-    with LinkProxy(lab.address(TOP)) as link:
-        lab.parent_addresses[f"{ZONE}-control"] = [link.endpoint]
-        with lab:
-            lab.start_all()
-            lab.start_relay(ZONE, RELAY, "--report-interval", "1", "--max-report-age", "1")
-            top, zone = (Clients(lab.address(each), lab.client_tls(each)) for each in (TOP, ZONE))
-            with top, zone:
-                yield Life(lab, {TOP: top, ZONE: zone}, link)
+    with linked_zone(tmp_path, TOP, ZONE, "connectivity.autonomous_after_s = 1.0") as (link, lab):
+        lab.start_relay(ZONE, RELAY, "--report-interval", "1", "--max-report-age", "1")
+        with lab.clients(TOP) as top, lab.clients(ZONE) as zone:
+            yield Life(lab, {TOP: top, ZONE: zone}, link)
 
 
 def enroll(life: Life) -> None:

@@ -58,12 +58,6 @@ def filtered_page_latencies(
     return asyncio.run(_latencies(address, "ListNodes", requests, calls))
 
 
-def node_latencies(address: str, node_ids: Sequence[str], calls: int) -> list[float]:
-    """Reads single nodes, a number of times. Returns the seconds of each call."""
-    requests = [node_pb2.GetNodeRequest(name=f"nodes/{node_id}") for node_id in node_ids]
-    return asyncio.run(_latencies(address, "GetNode", requests, calls))
-
-
 async def _latencies(address: str, method: str, requests: Sequence[Any], calls: int) -> list[float]:
     async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
         stub: Any = Stub(channel)

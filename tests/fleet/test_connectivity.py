@@ -1,0 +1,57 @@
+"""A node's connectivity mode tells outages and clean shutdowns apart."""
+
+from __future__ import annotations
+
+import re
+
+from souverix.v1 import (
+    connectivity_pb2,
+    node_pb2,
+)
+from tests.fleet.fleet import Controller, Fleet
+
+
+def mode_history(controller: Controller) -> list[str]:
+    request = node_pb2.ListNodeEventsRequest(name="nodes/edge-1", aspects=["link_state"])
+    events = reversed(controller.api.ListNodeEvents(request).events)
+    return [event.document["mode"].removeprefix("CONNECTIVITY_MODE_") for event in events]
+
+
+def test_a_partitioned_node_is_autonomous_until_it_has_replayed(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    node = fleet.add_node("edge-1", zone)
+
+    fleet.partition(node)
+    fleet.advance(seconds=15)
+    connectivity = zone.node("edge-1").connectivity
+    assert connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
+    assert connectivity.link.reason == "connection_lost"
+    assert re.search(r"no link for [\d.]+ s, limit 10 s", connectivity.link.evidence)
+    assert connectivity.sync_debt.HasField("behind")
+
+    fleet.record_reports(node, count=5)
+    fleet.heal(node)
+    fleet.advance(seconds=15)
+    assert zone.node("edge-1").connectivity.link.reason == "replay_completed"
+    # Only the last mode between two commits is recorded.
+    assert re.search("AUTONOMOUS (RETURNING )?(REPLAYING )?LIVE$", " ".join(mode_history(zone)))
+    assert mode_history(fleet.root) == mode_history(zone)
+
+
+def test_only_an_announced_shutdown_makes_a_node_disconnected(fleet: Fleet) -> None:
+    root, node = fleet.root, fleet.add_node("edge-1")
+
+    fleet.partition(node)
+    node.stop()
+    fleet.advance(seconds=15)
+    assert root.node_ids("mode = AUTONOMOUS") == ["edge-1"]
+
+    fleet.heal(node)
+    node.start()
+    fleet.advance(seconds=3)
+    assert root.node_ids("mode = LIVE") == ["edge-1"]
+
+    node.stop()
+    fleet.advance(seconds=3)
+    assert root.node_ids("mode = DISCONNECTED") == ["edge-1"]
+    assert root.node("edge-1").connectivity.link.reason == "agent_stopped"

@@ -1,0 +1,128 @@
+"""Drift is visible at every level, can be waived, and ends when the node applies its desired state."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from souverix.cli.exit_codes import ExitCode
+from souverix.v1 import (
+    command_pb2,
+    domain_pb2,
+    drift_pb2,
+    node_pb2,
+)
+from tests.fleet.fleet import Controller, Fleet
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    """A zone with a running node, `edge-1`, and a node that has never reported, `silent-1`."""
+    zone = fleet.add_controller("zone")
+    zone.ctl("create node silent-1")
+    fleet.add_node("edge-1", zone, settings={"software_version": "1.4.7"})
+    return zone
+
+
+def zone_drift(controller: Controller) -> Any:
+    request = domain_pb2.GetDomainRequest(name="domains/zone", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    return controller.api.GetDomain(request).domain.summary.drift
+
+
+def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Controller) -> None:
+    root = fleet.root
+    assert zone.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
+    assert zone.node("silent-1").drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
+
+    root.ctl(
+        "create policy global/base --policy-version v1 --config stir.mode=hard --config rate.max=2000"
+    )
+    fleet.advance(seconds=3)
+    drift = zone.node("edge-1").drift
+    assert drift.state == drift_pb2.DRIFT_STATE_DRIFTING
+    assert [detail.field for detail in drift.config_drift.details] == ["rate.max", "stir.mode"]
+    assert (drift.policy_drift.violations, drift.policy_drift.compliance_score) == (2, 0.0)
+    assert drift.score == 4.0
+    assert drift.HasField("stale_by")
+    for sums in map(zone_drift, (root, zone)):
+        assert (sums.node_count, sums.drifting_node_count, sums.unknown_node_count) == (2, 1, 1)
+        assert sums.drifting_object_count == 2
+
+    waived = root.api.WaiveDrift(
+        node_pb2.WaiveDriftRequest(
+            name="nodes/edge-1",
+            field="configuration.stir",
+            any_value=True,
+            reason="not before the audit",
+            expire_time=datetime.now(UTC) + timedelta(hours=1),
+        )
+    )
+    assert waived.receipt.controller == zone.id
+    assert (waived.node.drift.drifting_object_count, waived.node.drift.waived_objects) == (1, 1)
+    fleet.advance(seconds=1)
+    assert [item.waiver.principal for item in root.node("edge-1").drift.waived] == ["user:alice"]
+
+    zone.ctl("delete waiver edge-1 configuration.stir")
+    assert zone.node("edge-1").drift.drifting_object_count == 2
+    zone.ctl("delete waiver edge-1 configuration.stir", code=ExitCode.NOT_FOUND)
+
+    # A number written as a string and an additional null field are not drift.
+    equivalent: dict[str, Any] = {"stir": {"mode": "hard", "url": None}, "rate": {"max": "2000"}}
+    request = command_pb2.IssueCommandRequest(targets={"nodes": ["edge-1"]})
+    request.action.apply_config.document.update(equivalent)
+    root.api.IssueCommand(request)
+    fleet.advance(seconds=3)
+    for controller in (zone, root):
+        drift = controller.node("edge-1").drift
+        assert (drift.state, drift.score) == (drift_pb2.DRIFT_STATE_IN_SPEC, 0)
+        assert not drift.HasField("policy_drift")
+    assert zone_drift(root).drifting_node_count == 0
+
+
+def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: Controller) -> None:
+    root = fleet.root
+    root.ctl("create policy global/base --policy-version v1 --config port=5060")
+    root.ctl("command apply-desired edge-1")
+    fleet.advance(seconds=3)
+    assert root.node("edge-1").actual_state.policy_version == "v1"
+
+    root.ctl("set policy global/base --policy-version v2")
+    fleet.advance(seconds=3)
+    assert zone.node_ids("drift.state = DRIFTING") == ["edge-1"]
+    drift = zone.node("edge-1").drift.policy_drift
+    assert (drift.policy_version, drift.actual_version) == ("v2", "v1")
+    assert (drift.actual_policy, drift.compliance_score) == ("base", 1.0)
+    assert drift.HasField("stale_by")
+
+    root.ctl("command apply-desired edge-1")
+    fleet.advance(seconds=3)
+    assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
+    assert root.node("edge-1").actual_state.policy_version == "v2"
+
+
+def test_the_cli_shows_waives_and_watches_drift(zone: Controller) -> None:
+    zone.ctl("set desired-state edge-1 --target-version 9.0.0")
+    shown = zone.ctl("get drift edge-1").out
+    assert "target_version" in shown
+    assert "missing_major_release" in shown
+    assert "DRIFTING" in zone.ctl("get drift zone").out
+    assert "zone" in [domain["id"] for domain in zone.ctl("get drift -o json").json["domains"]]
+
+    waive = "create waiver edge-1 target_version --reason 'no parts' --duration 1h"
+    zone.ctl(waive)
+    assert "no parts" in zone.ctl("get drift edge-1").out
+    assert zone.node_ids("score >= 1") == []
+    zone.ctl("delete waiver edge-1 target_version")
+
+    watched = zone.watch(
+        "get drift zone -o json", meanwhile=lambda: zone.ctl("set desired-state edge-1 --replace")
+    )
+    changes = [json.loads(line) for line in watched.splitlines()]
+    assert {change["changed"]["id"] for change in changes[:2]} == {"edge-1", "silent-1"}
+    assert any(change.get("deleted") == "nodes/edge-1" for change in changes[2:])
+
+    zone.ctl(waive, code=ExitCode.CONFLICT)
+    zone.ctl("get drift nowhere", code=ExitCode.NOT_FOUND)

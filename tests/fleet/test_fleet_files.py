@@ -1,0 +1,97 @@
+"""The fleet as files: one federation applies what another has exported."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.cli.exit_codes import ExitCode
+from tests.fleet.fleet import Fleet
+
+
+def export_another_federation(fleet: Fleet, directory: Path) -> None:
+    """Exports a separate federation that has a resource of every kind."""
+    with Fleet(fleet.directory / "source", fleet.clock) as source:
+        source.init()
+        ctl = source.root.ctl
+        ctl(
+            "create domain site-1 --parent global --kind edge-zone --display-name site-1 --label a=b"
+        )
+        ctl("create domain cell-1 --parent site-1")
+        ctl("create domain site-2 --parent global")
+        ctl("create domain cell-2 --parent site-2")
+        ctl(
+            "create artifact global/gateway-2 --kind package --component gateway --component-version 2.0",
+            f"--digest=sha256:{'0' * 64}",
+        )
+        ctl("create policy site-1/base --target-version 2.0 --config log.level=debug")
+        ctl("create node gw-1 --domain cell-1 --kind gateway")
+        ctl("create node gw-2 --domain cell-1 --kind gateway")
+        ctl("set desired-state gw-1 --policy base --config port=5060")
+        ctl("create relationship gw-1 gw-2 --type signaling --id pair")
+        ctl("create rollout site-1/gateway --target-version 2.0 --wave 10% --needs-approval")
+        ctl("create role-binding site-1/on-call --role operator --member user:bob")
+        ctl("export", directory)
+        ctl("diff -f", directory)
+
+
+def contents(directory: Path) -> dict[str, str]:
+    return {
+        str(file.relative_to(directory)): file.read_text() for file in directory.glob("*/**/*.yaml")
+    }
+
+
+def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) -> None:
+    ctl, files = fleet.root.ctl, fleet.directory / "files"
+    export_another_federation(fleet, files)
+    assert sorted(contents(files)) == [
+        "cell-1/domain.yaml",
+        "cell-1/nodes/gw-1.yaml",
+        "cell-1/nodes/gw-2.yaml",
+        "cell-1/relationships/pair.yaml",
+        "cell-2/domain.yaml",
+        "global/artifacts/gateway-2.yaml",
+        "global/bindings/first-administrator.yaml",
+        "global/domain.yaml",
+        "site-1/bindings/on-call.yaml",
+        "site-1/domain.yaml",
+        "site-1/policies/base.yaml",
+        "site-1/rollouts/gateway.yaml",
+        "site-2/domain.yaml",
+    ]
+
+    # In this federation, one of the sites has its own controller.
+    fleet.add_controller("site-1")
+    (files / "owner.yaml").write_text("owner: network-team\n")
+    assert "+ node gw-1" in ctl("diff -f", files, code=ExitCode.DIFFERENT).out
+    ctl("apply -f", files)
+    ctl("diff --prune -f", files)
+    ctl("export", fleet.directory / "copy")
+    assert contents(fleet.directory / "copy") == contents(files)
+
+    # A changed file updates its own fields and leaves manual changes alone.
+    ctl("set node gw-1 --zone north")
+    ctl("create node by-hand --domain cell-1")
+    policy = files / "site-1/policies/base.yaml"
+    policy.write_text(policy.read_text().replace("debug", "warning"))
+    assert ctl("diff --prune -f", files, code=ExitCode.DIFFERENT).out.splitlines() == [
+        "~ policy site-1/base",
+        '    spec.configuration.log.level: "debug" → "warning"',
+    ]
+    assert "1 change made" in ctl("apply --prune -f", files).err
+    assert "as the files say" in ctl("apply --prune -f", files).err
+    assert fleet.root.node("gw-1").spec.zone == "north"
+
+    # Pruning deletes the resources whose files are gone, but not manually created ones.
+    for name in (
+        "cell-1/relationships/pair",
+        "cell-1/nodes/gw-2",
+        "site-1/rollouts/gateway",
+        "site-2/domain",
+        "cell-2/domain",
+    ):
+        (files / f"{name}.yaml").unlink()
+    ctl("diff -f", files)
+    ctl("apply --prune -f", files)
+    assert fleet.root.node_ids() == ["by-hand", "gw-1"]
+    assert "-2" not in ctl("get domains -o name").out
+    ctl("diff --prune -f", files)

@@ -1,0 +1,211 @@
+"""Secrets reach the nodes that they are meant for, and appear in no log, bundle, backup or output."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.v1 import (
+    drift_pb2,
+)
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.runtime import Host
+from tests.process.secret_search import files_with, shows
+
+TOKEN, PASSWORD, REPLACEMENT = (
+    "one for all of them",
+    "correct horse battery",
+    "staple it to the wall",
+)
+#: A value that is not secret. Finding it proves that the search can look into a file.
+PUBLIC = "nothing to hide here"
+
+POLICIES = f"""
+policy:
+  name: global/base
+  spec:
+    configuration:
+      token: !secret {TOKEN}
+---
+policy:
+  name: zone/own
+  spec:
+    configuration:
+      note: {PUBLIC}
+      password: !secret {PASSWORD}
+"""
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    """A zone that corrects drift automatically."""
+    fleet.root.ctl("set domain global --drift-correction correct")
+    return fleet.add_controller("zone")
+
+
+def apply_policies(fleet: Fleet) -> None:
+    """Encrypts the secrets of `POLICIES` in their file, and applies it."""
+    file = fleet.directory / "fleet.yaml"
+    file.write_text(POLICIES)
+    assert "/controller/zone-control" in fleet.root.ctl("create secrets -f", file).err
+    fleet.root.ctl("apply --yes -f", file)
+    fleet.advance(seconds=5)
+    fleet.root.ctl("diff -f", file)
+
+
+def config_file(node: Host) -> Path:
+    return node.data_dir / "config/default.json"
+
+
+def config_of(node: Host) -> Any:
+    return json.loads(config_file(node).read_text())
+
+
+def assert_only_on(fleet: Fleet, secret: str, *nodes: Host) -> None:
+    """Asserts that no file or log of the whole fleet reveals a secret, except for the configuration of `nodes`."""
+    found = {fleet.directory / file for file in files_with(fleet.directory, secret)}
+    assert found == set(map(config_file, nodes))
+    assert not any(shows(host.log.encode(), secret) for host in fleet.hosts)
+
+
+def export_everything(fleet: Fleet) -> None:
+    """Writes all that an administrator can get from the root to files in the fleet's directory."""
+    root, out = fleet.root, fleet.directory / "exports"
+    out.mkdir()
+    root.ctl("bundle export --full --to zone-control --out", out / "bundle")
+    root.ctl("audit export --out", out / "audit.svxb")
+    root.ctl("export", out / "files")
+    for verb in ("describe node", "get node", "get drift", "get history"):
+        (out / verb).write_text(root.ctl(f"{verb} edge-1 -o json").out)
+    (out / "get audit").write_text(root.ctl("get audit -o json").out)
+    assert files_with(out / "bundle", PUBLIC)
+
+
+def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Controller) -> None:
+    root, node = fleet.root, fleet.add_node("edge-1", zone)
+
+    for secret in (PASSWORD, REPLACEMENT):
+        declared = root.ctl(
+            f"set desired-state edge-1 --config 'note={PUBLIC}' --secret db.password=- -o json",
+            stdin=f"{secret}\n",
+        )
+        assert "/node/edge-1" in declared.err
+        fleet.advance(seconds=5)
+        assert config_of(node)["db"]["password"] == secret
+        twin = root.node("edge-1")
+        assert twin.actual_state.config_hash == declared.json["node"]["desiredState"]["configHash"]
+        assert twin.drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
+
+    export_everything(fleet)
+    assert_only_on(fleet, REPLACEMENT, node)
+    assert_only_on(fleet, PASSWORD)
+    assert all(files_with(controller.data_dir, PUBLIC) for controller in (root, zone))
+
+
+def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(
+    fleet: Fleet, zone: Controller
+) -> None:
+    root, node = fleet.root, fleet.add_node("edge-1", zone)
+    apply_policies(fleet)
+    assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
+    assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
+
+    root.ctl("create rollout zone/password --secret password=- --soak-time 1s", stdin=REPLACEMENT)
+    fleet.advance(seconds=10)
+    assert config_of(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
+    assert "COMPLETED" in root.ctl("get rollout zone/password").out
+
+    root.ctl("rollout undo zone/password --yes")
+    fleet.advance(seconds=10)
+    assert config_of(node)["password"] == PASSWORD
+
+    export_everything(fleet)
+    assert_only_on(fleet, TOKEN, node)
+    assert_only_on(fleet, PASSWORD, node)
+    assert_only_on(fleet, REPLACEMENT)
+
+
+@pytest.mark.usefixtures("zone")
+def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    apply_policies(fleet)
+
+    def carry(source: Controller, target: Controller) -> None:
+        source.send_bundle(target)
+        fleet.advance(seconds=5)
+
+    carry(root, island)
+    node = fleet.add_node("edge-1", island)
+    events = "get history edge-1 --type events -o json"
+    assert "island-control lacks key global/" in island.ctl(events).out
+    assert "secret_key.published" in island.ctl("get audit").out
+
+    carry(island, root)
+    assert root.ctl("get audit -o json").out.count('"action": "secret_key.wrapped"') == 2
+    carry(root, island)
+    assert config_of(node) == {"token": TOKEN}
+
+    stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["configuration"]
+    island.ctl("create policy island/copy --config", f"password={stolen['password']}")
+    fleet.advance(seconds=5)
+    assert "is for the nodes of domain zone" in island.ctl(events).out
+    assert config_of(node) == {"token": TOKEN}
+    assert_only_on(fleet, TOKEN, node)
+    assert_only_on(fleet, PASSWORD)
+
+
+def test_retiring_a_zone_flags_the_secrets_that_it_could_read(
+    fleet: Fleet, zone: Controller
+) -> None:
+    root, node = fleet.root, fleet.add_node("edge-1", zone)
+    sibling = fleet.add_controller("sibling")
+    apply_policies(fleet)
+    sibling.stop()
+
+    def exposed() -> list[str]:
+        secrets = root.ctl("get secrets -o json").json["secrets"]
+        return [secret["field"] for secret in secrets if secret.get("keyReplaced")]
+
+    warning = root.ctl("federation retire sibling --reason closed --force --yes").err
+    assert "may still read the secret token of domains/global/policies/base" in warning
+    assert "password" not in warning
+    assert exposed() == ["token"]
+
+    root.ctl("set policy global/base --secret token=- --yes", stdin=REPLACEMENT)
+    assert exposed() == []
+    fleet.advance(seconds=5)
+    assert config_of(node)["token"] == REPLACEMENT
+
+
+def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: Controller) -> None:
+    node, backup = fleet.add_node("edge-1", zone), fleet.directory / "zone.tar.age"
+    apply_policies(fleet)
+    zone.ctl("backup create --out", backup)
+    node.stop()
+    zone.stop()
+    zone.data_dir.rename(zone.directory / "failed-disk")
+    (node.data_dir / "secrets.key").unlink()
+
+    zone.run(
+        "restore",
+        backup,
+        "--config",
+        zone.settings_file,
+        "--key-file",
+        fleet.offline_dir / "backup-key.txt",
+    )
+    zone.start()
+    node.start()
+    fleet.advance(seconds=5)
+    relay = fleet.add_relay("relay-1", zone)
+    late = fleet.add_node("late", zone, relay=relay)
+    zone.ctl("set desired-state edge-1 --config key=new")
+    fleet.advance(seconds=5)
+
+    assert config_of(late) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
+    assert config_of(node) == config_of(late) | {"key": "new"}
+    for secret in (TOKEN, PASSWORD):
+        assert_only_on(fleet, secret, node, relay, late)
