@@ -18,6 +18,11 @@ PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 FREQUENT_REPORTS = ("--report-interval", "0.2", "--max-report-age", "0.01")
 
 
+def new_federation(directory: Path) -> LocalFederation:
+    """Uses short timers, because an agent redials a silent relay, and hands over new reports, once per lease."""
+    return LocalFederation(directory, PLANS, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=1)
+
+
 def assert_live(ctl: Ctl, *, through: str) -> None:
     """Asserts that the node connects through a relay, or directly if `through` is empty, and runs a command."""
 
@@ -32,7 +37,7 @@ def assert_live(ctl: Ctl, *, through: str) -> None:
 
 def test_a_relay_loses_no_report_when_it_restarts_or_is_killed(tmp_path: Path) -> None:
     with (
-        LocalFederation(tmp_path, PLANS) as federation,
+        new_federation(tmp_path) as federation,
         LinkProxy(federation.address(ROOT)) as uplink,
     ):
         federation.start_all()
@@ -75,9 +80,7 @@ def test_a_relay_loses_no_report_when_it_restarts_or_is_killed(tmp_path: Path) -
 
 
 def test_a_node_bypasses_a_hung_relay_and_can_return_to_it(tmp_path: Path) -> None:
-    with LocalFederation(
-        tmp_path, PLANS, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=1
-    ) as federation:
+    with new_federation(tmp_path) as federation:
         federation.start_all()
         ctl, address = Ctl.at(federation, ROOT), federation.relay_address("relay-1")
         relay = federation.start_relay(ROOT, "relay-1")

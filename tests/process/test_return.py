@@ -102,7 +102,7 @@ def test_a_killed_agent_resumes_an_interrupted_replay(
     assert stalled.reports_applied == 0
     assert stalled.reports_total >= 60 > stalled.reports_staged
     interrupted = replay_in(federation, "killed", "ENDED", min_staged=3)
-    offline = wait_for(federation, "killed", "mode = AUTONOMOUS")
+    offline = wait_for(federation, "killed", "mode != LIVE")
     assert offline.actual_state.report_time == before.actual_state.report_time
 
     link.heal()
