@@ -11,6 +11,7 @@ import contextlib
 import json
 import logging
 import time
+import tomllib
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -100,7 +101,7 @@ class Host(Machine):
 
     def configure(self, settings: Mapping[str, Any]) -> None:
         """Edits the settings file for the next start. Keys are dotted paths, such as `log.budget_mib`."""
-        document = tomlkit.parse(self.settings_file.read_text()).unwrap()
+        document = tomllib.loads(self.settings_file.read_text())
         for path, value in settings.items():
             *sections, key = path.split(".")
             table = document

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from souverix.client import Client, Context
 from souverix.fleetsim.fleet import node_names
+from souverix.fleetsim.operator import USER as SIMULATOR_USER
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tools.demo.links import serve_links
@@ -77,11 +78,12 @@ def running_demo(directory: Path) -> Iterator[Demo]:
     uses_etcd = _has_etcd()
     plans = [replace(plan, log="etcd" if uses_etcd else "sqlite") for plan in TREE]
     federation = LocalFederation(
-        directory, plans, heartbeat_interval_s=HEARTBEAT_INTERVAL_S, lease_ttl_s=LEASE_TTL_S
+        directory,
+        plans,
+        heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
+        lease_ttl_s=LEASE_TTL_S,
+        admins=[f"user:{SIMULATOR_USER}"],
     )
-    # The simulator reads its nodes' desired versions with a relay's certificate, which has no role.
-    for domain in SIMULATED:
-        federation.configure(domain, 'access.mode = "off"')
     with contextlib.ExitStack() as stack:
         links = {}
         for plan in plans[1:]:
