@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import click
@@ -11,7 +12,6 @@ from souverix.cli.commands.federation.authority import autonomy_and_sync_options
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.federation.peers import group
 from souverix.cli.commands.federation.secrets import warn_of_secrets
-from souverix.cli.commands.trust.authority_files import certificates_at
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
@@ -19,7 +19,8 @@ from souverix.cli.results import Columns, columns_of, present, present_write
 from souverix.cli.session import Session
 from souverix.formatting import counted
 from souverix.settings.options import option
-from souverix.trust.certificates import to_der
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.certificates import MAX_CHAIN, MAX_PEM_BYTES, parse_pem, to_der
 from souverix.v1 import controller_pb2, domain_pb2, signing_key_pb2
 
 BATCHES: Columns = {
@@ -41,7 +42,9 @@ BATCHES: Columns = {
     required=True,
 )
 @option(
-    "--ca-cert FILE", "The child's CA certificate. Without it, the child cannot connect over TLS."
+    "--ca-cert FILE",
+    "The child's CA certificate (ca.pem). Without it, the child cannot connect over TLS.",
+    type=options.FILE,
 )
 @option(
     "--parent DOMAIN",
@@ -64,7 +67,7 @@ BATCHES: Columns = {
 @autonomy_and_sync_options
 @options.reason_option
 @options.write_options
-def register_child(session: Session, ca_cert: str | None, **given: Any) -> None:
+def register_child(session: Session, ca_cert: Path | None, **given: Any) -> None:
     """Register a child controller from its public key. Use this where `join` cannot run, such as with an offline CA.
 
     The command is safe to repeat: it never changes the keys, CA or settings of a registered child. To change settings
@@ -75,7 +78,9 @@ def register_child(session: Session, ca_cert: str | None, **given: Any) -> None:
     """
     request = domain_pb2.RegisterChildRequest(autonomy=given.pop("autonomy"))
     if ca_cert is not None:
-        request.ca_certificate = to_der(certificates_at(ca_cert)[0])
+        request.ca_certificate = to_der(
+            parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN + 1)[0]
+        )
     reply = send(session, request, given)
     outcome = "registered" if reply.receipt.positions else "unchanged"
     present_write(session, reply, f"{request.domain_id}: {outcome}")

@@ -24,7 +24,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import Tree, TreeController
 from tools.lab.waiting import DEADLINE_S, until
 
 MODULES = (
@@ -77,7 +77,7 @@ async def stopped_for_the_switch(zone: Controller) -> None:
 async def start_successor(tree: Tree, former: str = "zone") -> Controller:
     """Does what the process of a controller does when its replica has ended with `Moved`."""
     config = complete_switch(tree[former].config)
-    successor = tree.places[config.controller.domain] = Controller(config, tree[former].signer)
+    successor = tree.places[config.controller.domain] = TreeController(config, tree[former].signer)
     await successor.start()
     return successor
 
