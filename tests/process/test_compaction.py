@@ -82,6 +82,6 @@ def test_compacted_and_killed_controller_gives_everything_back(
 
     federation.start_controller(CHILD)
     with federation.clients(CHILD) as late:
-        federation.wait_for_master(CHILD)
+        federation.wait_for_authority(CHILD)
         for number in (0, POLICIES // 2, POLICIES - 1):
             late.wait_for_policy(TOP, f"p{number}", f"v{number}")

@@ -37,6 +37,7 @@ def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local
 def start(federation: LocalFederation, domain: str = ROOT) -> None:
     federation.start_controller(domain)
     federation.wait_for_master(domain)
+    federation.wait_for_authority(domain)
 
 
 def stop(federation: LocalFederation, domain: str = ROOT) -> None:
