@@ -117,5 +117,5 @@ def test_an_interrupted_wipe_is_completed(federation: LocalFederation, tmp_path:
     assert not data.exists()
     assert agent.process.wait(DEADLINE_S) == 0
     agent.kill()
-    assert {path.name for path in state_dir.iterdir()} == {"lock", "wipe.json"}
+    assert {path.name for path in state_dir.iterdir()} == {"format", "lock", "wipe.json"}
     assert start_agent(federation, tls).process.wait(DEADLINE_S) == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -13,6 +14,8 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.transport.flow import Flow, new_reassembler
+from souverix.transport.path import PathEstimate
 
 
 def fence(
@@ -72,14 +75,19 @@ class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
     ) -> None:
         stream = Stream(context)
         node = ""
+        flow: Flow[nodelink_pb2.ConnectResponse, nodelink_pb2.ConnectRequest] = Flow(
+            nodelink_pb2.ConnectResponse, PathEstimate(), new_reassembler(1 << 20)
+        )
         try:
             async for request in requests:
                 if request.WhichOneof("kind") == "hello":
                     node = request.hello.node
                     if not await self._greet(stream, request.hello):
                         return
-                else:
-                    await self._take(stream, request)
+                elif whole := flow.receive(request, 0.0):
+                    await self._take(stream, whole)
+                if due := flow.next_frame(0.0):
+                    await stream.send(self.script.fence, receipt=due.receipt)
         finally:
             self.ended_streams += 1
             if self.open_streams.get(node) is stream:
@@ -120,9 +128,11 @@ class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     ack = nodelink_pb2.ResultAck(command_id=request.result.command_id)
                     await stream.send(self.script.fence, result_ack=ack)
             case "chunk":
-                digest = f"sha256:{hashlib.sha256(request.chunk.data).hexdigest()}"
+                chunk = request.chunk
+                data = zlib.decompress(chunk.data) if chunk.is_zlib else chunk.data
+                digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
                 assert request.chunk.digest == digest
-                self.chunks[digest] = request.chunk.data
+                self.chunks[digest] = data
             case "goodbye":
                 self.goodbyes.append(request.goodbye.reason)
 

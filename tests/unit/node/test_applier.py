@@ -211,7 +211,7 @@ async def test_what_no_updater_can_get_is_refused(
     [
         ((State.SUCCEEDED,), ""),
         ((State.ROLLED_BACK,), "ROLLED_BACK: it did not come up"),
-        ((), "older than the agent"),
+        ((), "has not restarted"),
     ],
 )
 async def test_a_restart_keeps_what_is_known_of_the_component(

@@ -138,12 +138,7 @@ def test_nodes_sharing_a_file_do_not_see_each_other(tmp_path: Path) -> None:
     assert drained(two) == [(1, "of-two")]
 
 
-@pytest.mark.parametrize("release", ["of now", "before"])
-def test_disk_is_given_back_when_all_is_acknowledged(tmp_path: Path, release: str) -> None:
-    if release == "before":
-        connection = sqlite3.connect(tmp_path / "agent.db")
-        connection.executescript("PRAGMA auto_vacuum = NONE; CREATE TABLE x (y); DROP TABLE x;")
-        connection.close()
+def test_disk_is_given_back_when_all_is_acknowledged(tmp_path: Path) -> None:
     kept = backlog(tmp_path, max_chunk_bytes=1 << 30)
     for number in range(6):
         digest = f"chunk {number}"

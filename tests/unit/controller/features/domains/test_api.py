@@ -8,6 +8,7 @@ import grpc
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.writes.domains import full_autonomy
 from souverix.v1 import authority_pb2, data_policy_pb2, domain_pb2, node_pb2
 from tests.clock import Clock
 from tests.unit.controller.harness import Controller
@@ -285,7 +286,7 @@ async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
 async def test_freshness_of_another_controllers_domain_is_its_last_word(
     tmp_path: Path, clock: Clock
 ) -> None:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (zone, _):
+    async with zone_served(tmp_path, full_autonomy()) as (zone, _):
         await clock.advance(seconds=1)
         own = (
             await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/edge-a1"))

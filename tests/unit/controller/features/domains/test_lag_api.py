@@ -10,7 +10,8 @@ import grpc
 import pytest
 
 from controller.features.domains.lag_history import Lag, LagHistory
-from souverix.v1 import authority_pb2, domain_pb2
+from federation.writes.domains import full_autonomy
+from souverix.v1 import domain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, zone_served
@@ -20,7 +21,7 @@ CONTROLLER = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (served, _):
+    async with zone_served(tmp_path, full_autonomy()) as (served, _):
         yield served
 
 

@@ -15,7 +15,7 @@ from controller.sync.peer_view import PeerView
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
-from souverix.v1 import authority_pb2
+from federation.writes.domains import full_autonomy
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, zone_served
 from tools.lab.waiting import until
@@ -25,7 +25,7 @@ PARENT = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (served, root):
+    async with zone_served(tmp_path, full_autonomy()) as (served, root):
         assert root.name == PARENT
         await hand_over(root, served)
         yield served

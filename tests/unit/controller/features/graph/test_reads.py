@@ -13,9 +13,10 @@ import pytest
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
+from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2, connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT, controller_below
 from tests.unit.controller.features.graph.graph_steps import (
     CLUSTER,
@@ -304,7 +305,7 @@ async def test_paths_lead_along_what_flows_shortest_first(root: Controller) -> N
 
 
 async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Path) -> None:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (zone, top):
+    async with zone_served(tmp_path, full_autonomy()) as (zone, top):
 
         def write(p: Proposal) -> None:
             for aspect, body in (

@@ -7,9 +7,10 @@ from pathlib import Path
 
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import ASPECTS
+from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, node_pb2
+from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, root_served, zone_served
@@ -52,7 +53,7 @@ async def test_the_ledger_holds_every_transition_also_those_of_one_commit(tmp_pa
 async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_live(
     tmp_path: Path,
 ) -> None:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (served, root):
+    async with zone_served(tmp_path, full_autonomy()) as (served, root):
         root.submit(lambda p: write_node(p, ROOT))
         root.submit(lambda p: write_link(p, ROOT, LIVE))
         await hand_over(root, served)

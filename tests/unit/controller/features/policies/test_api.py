@@ -8,6 +8,7 @@ import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from federation.events.aspects import POLICY
+from federation.writes.domains import full_autonomy
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served
@@ -259,7 +260,7 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
 
 
 async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path) -> None:
-    async with zone_served(tmp_path, authority_pb2.Autonomy()) as (zone, root):
+    async with zone_served(tmp_path, full_autonomy()) as (zone, root):
         created = await zone.stub.CreatePolicy(
             policy_pb2.CreatePolicyRequest(
                 domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="zone")

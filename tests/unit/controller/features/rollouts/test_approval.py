@@ -144,7 +144,6 @@ async def test_a_conflict_brings_back_neither_an_approval_nor_the_lack_of_its_ne
     async with cut_off_zone(tmp_path) as zone:
         restore = zone.here.api.restore_conflict_value
         await zone.declare(key, narrow)
-        # An order without a revision would be read as one of an earlier release.
         earlier, order = facts_pb2.RolloutOrder(), facts_pb2.RolloutOrder(revision=revision)
         with pytest.raises(WrongState, match="another revision"):
             await restore(await zone.lose(order_key, earlier, order), FLEET_ADMIN)

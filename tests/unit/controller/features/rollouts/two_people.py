@@ -75,7 +75,7 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
 
 
 async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
-    """Writes a fact past all rules, as it comes from another controller or from an earlier release."""
+    """Writes a fact past all rules, as it comes from another controller."""
 
     def draft(proposal: Proposal) -> None:
         proposal.write(*key, body, principal=principal)
