@@ -141,13 +141,13 @@ def _wait_for_nodes(federation: LocalFederation, tls: str) -> None:
 
 
 def _missing_nodes(client: Client) -> list[str]:
-    """Returns how many nodes the root does not see as active yet, by domain: "8 in edge-zone-b1"."""
-    active = client.fetch_all(
-        node_pb2.ListNodesRequest(domain=ROOT, include_subtree=True, filter="phase = ACTIVE")
+    """Returns how many nodes the root has not seen connect yet, by domain: "8 in edge-zone-b1"."""
+    connected = client.fetch_all(
+        node_pb2.ListNodesRequest(domain=ROOT, include_subtree=True, filter="phase != PROVISIONING")
     ).nodes
     missing = Counter({domain: count for domain, (count, _, _) in SIMULATED.items()})
     missing[HOST_ZONE] += 1
-    missing -= Counter(node.domain for node in active)
+    missing -= Counter(node.domain for node in connected)
     return [f"{count} in {domain}" for domain, count in missing.items()]
 
 
