@@ -17,6 +17,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import ROOT_NAME, Identity, Kind
 from souverix.trust.keys import is_tls_key, public_key_hash
@@ -102,8 +103,8 @@ def to_der(certificate: x509.Certificate) -> bytes:
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """SHA-256 of the certificate, as 64 hexadecimal digits."""
-    return certificate.fingerprint(hashes.SHA256()).hex()
+    """SHA-256 of the certificate's canonical encoding, as 64 hexadecimal digits. Its holder cannot change it."""
+    return canonicalize(certificate).fingerprint(hashes.SHA256()).hex()
 
 
 def has_tls_key(certificate: x509.Certificate) -> bool:

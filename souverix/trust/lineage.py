@@ -56,12 +56,12 @@ class Lineage(NamedTuple):
 def lineage_of(certificate: x509.Certificate) -> Lineage:
     """Returns the lineage of a certificate. Raises `CertificateRefused` if it is malformed.
 
-    A re-encoded certificate counts as renewed from its canonical encoding, which is the one that our CAs issue.
+    A non-canonical certificate also lists its plain hash, so that the fingerprint that other tools print revokes it.
     """
-    lineage, canonical = _parse_lineage(certificate), canonicalize(certificate)
-    if canonical == certificate:
+    lineage = _parse_lineage(certificate)
+    if canonicalize(certificate) == certificate:
         return lineage
-    return lineage._replace(renewed_from=_prepend(canonical, lineage.renewed_from))
+    return lineage._replace(renewed_from=_prepend(certificate, lineage.renewed_from))
 
 
 def renewed_not_before(certificate: x509.Certificate, life_begins: datetime) -> datetime:
@@ -76,13 +76,15 @@ def lineage_name(predecessor: x509.Certificate, life_begins: datetime) -> x509.D
     """
     lineage = lineage_of(predecessor)
     began = min(lineage.began, life_begins)
-    fingerprints = base64.b64encode(b"".join(_prepend(predecessor, lineage.renewed_from)))
+    fingerprints = base64.b64encode(
+        b"".join(_prepend(canonicalize(predecessor), lineage.renewed_from))
+    )
     value = f"{_PREFIX}{_seconds(began)}:{_seconds(life_begins)}:{fingerprints.decode()}"
     return x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
 
 
 def _prepend(certificate: x509.Certificate, earlier: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Adds a certificate's fingerprint. A full list drops its second oldest entry."""
+    """Adds the hash of this encoding of a certificate. A full list drops its second oldest entry."""
     if len(earlier) == MAX_RENEWED_FROM:
         earlier = (*earlier[:-2], earlier[-1])
     return (certificate.fingerprint(hashes.SHA256()), *earlier)

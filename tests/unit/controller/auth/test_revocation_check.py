@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from controller.auth import client_identity
@@ -220,15 +221,28 @@ def test_what_was_renewed_from_a_revoked_certificate_is_revoked_with_it(watched:
         watched.call(second)
 
 
-def test_reencoding_a_certificate_does_not_evade_its_revocation(watched: Watched) -> None:
-    issued = watched.node()
+def reencode(issued: Credentials) -> Credentials:
     r, s = decode_dss_signature(issued.leaf.signature)
-    reencoded = replace(issued, certificates=(with_signature(issued.leaf, r, P256_ORDER - s),))
-    assert watched.call(reencoded).fingerprint != fingerprint(issued.leaf)
-    successor = renewed(watched, reencoded)
-    watched.revoke(ZONE, fingerprint=fingerprint(issued.leaf))
-    assert watched.region.refusal(reencoded) == "CERTIFICATE_REVOKED"
-    assert watched.region.refusal(successor) == "CERTIFICATE_REVOKED"
+    return replace(issued, certificates=(with_signature(issued.leaf, r, P256_ORDER - s),))
+
+
+@pytest.mark.parametrize("seen", [0, 1], ids=["original", "reencoded"])
+def test_reencoding_a_certificate_does_not_evade_its_revocation(
+    watched: Watched, seen: int
+) -> None:
+    issued = watched.node()
+    encodings = [issued, reencode(issued)]
+    successors = [renewed(watched, each) for each in encodings]
+    watched.revoke(ZONE, fingerprint=watched.call(encodings[seen]).fingerprint)
+    for each in (*encodings, *successors):
+        assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
+
+
+def test_a_certificate_of_another_tool_can_be_revoked_by_its_plain_hash(watched: Watched) -> None:
+    issued = reencode(watched.node())
+    watched.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
+    for each in (issued, renewed(watched, issued)):
+        assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
 
 
 def test_a_renewal_is_no_way_round_the_revocation_of_an_identity(watched: Watched) -> None:
