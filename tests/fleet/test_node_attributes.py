@@ -158,3 +158,13 @@ def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(
     fleet.advance(seconds=RECONNECT_TIME_S)
     enroll(fleet, zone, "till", token)
     assert zone.node_ids() == ["till"]
+
+
+def test_replacing_unregistered_hardware_records_the_reported_machine(fleet: Fleet) -> None:
+    fleet.add_node("till")
+    reported = fleet.root.node("till").inventory.hardware
+    fleet.root.ctl("set lifecycle till enter-maintenance --duration 1h --reason repair")
+    fleet.root.ctl("set lifecycle till replace-hardware --hardware-serial SX2 --reason repair")
+    replaced = fleet.root.node("till").lifecycle.replaced_hardware
+    assert (replaced.serial, replaced.model) == (reported.serial, reported.model)
+    assert replaced.model

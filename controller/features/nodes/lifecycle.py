@@ -13,6 +13,7 @@ from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import certificate_owner, revocation_of
 from controller.fleet.revocation.targets import subject_of_identity
+from controller.fleet.supply.hardware import hardware_of
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
@@ -22,6 +23,7 @@ from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
+    INVENTORY,
     LIFECYCLE,
     NODE_SPEC,
 )
@@ -49,6 +51,8 @@ class NodeLifecycle(Part):
             proposal, domain, subject = context.proposal, node_at.home.domain, node_at.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
+            inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()
+            hardware = hardware_of(spec, inventory)
             attested = ATTESTATION.read(proposal, domain, subject)
             transition_request = TransitionRequest(
                 transition,
@@ -58,7 +62,7 @@ class NodeLifecycle(Part):
                 request.step,
                 request.hardware if request.HasField("hardware") else None,
                 context.principal,
-                spec.hardware if spec.HasField("hardware") else None,
+                hardware if hardware.ByteSize() else None,
                 verified_ms=verified_ms(attested, proposal.wall_ms),
                 overrides_attestation=request.override_attestation,
                 report=ACTUAL_STATE.read(proposal, domain, subject),

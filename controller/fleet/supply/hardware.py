@@ -31,9 +31,19 @@ def keep_first_hardware(
             setattr(inventory.first_hardware, field, value[:MAX_CHARACTERS])
 
 
-def model_of(spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory) -> str:
-    """Returns the registered hardware model, or else the first one that the node reported."""
-    return spec.hardware.model or inventory.first_hardware.model
+def hardware_of(
+    spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
+) -> supply_chain_pb2.HardwareIdentity:
+    """Returns the registered hardware, completed with the first values that the node reported.
+
+    Those values are ignored if another serial number is registered, because they describe a replaced machine.
+    """
+    hardware, first = supply_chain_pb2.HardwareIdentity(), inventory.first_hardware
+    if spec.hardware.serial in ("", NO_SERIAL, first.serial):
+        for field in REPORTED_FIELDS:
+            setattr(hardware, field, getattr(first, field))
+    hardware.MergeFrom(spec.hardware)
+    return hardware
 
 
 def check_hardware(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.facts import Facts
-from controller.fleet.supply.hardware import model_of
+from controller.fleet.supply.hardware import hardware_of
 from federation.events.aspects import INVENTORY, NODE_SPEC
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
@@ -17,7 +17,7 @@ def platform_of(facts: Facts, domain: str, subject: str) -> release_pb2.Platform
     spec = NODE_SPEC.read(facts, domain, subject) or NODE_SPEC.message()
     return release_pb2.Platform(
         architecture=oci_architecture(inventory.architecture),
-        hardware_model=model_of(spec, inventory),
+        hardware_model=hardware_of(spec, inventory).model,
     )
 
 

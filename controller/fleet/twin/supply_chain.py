@@ -10,7 +10,7 @@ from controller.fleet.supply.admission_policy import (
     main_component,
 )
 from controller.fleet.supply.certificates import chain_of
-from controller.fleet.supply.hardware import model_of
+from controller.fleet.supply.hardware import hardware_of
 from controller.fleet.supply.installed import (
     DAMAGED,
     Installed,
@@ -39,7 +39,7 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     firmware = node.supply_chain.firmware
     firmware.version = version
     firmware.baseline_version = hardware.firmware_baseline
-    model = model_of(node.spec, node.inventory)
+    model = hardware_of(node.spec, node.inventory).model
     artifact = supply_policy.firmware(node.domain, version, model) if version else None
     if artifact is None:
         return

@@ -19,6 +19,7 @@ from federation.events.aspects import (
     EXISTENCE,
     INVENTORY,
     NODE_ATTEMPTS,
+    NODE_SPEC,
     RELEASE_CLAIM,
     ROLLOUT,
 )
@@ -273,6 +274,24 @@ async def test_the_first_reported_model_counts_unless_one_is_registered(top: Con
         await machine(top, node, "aarch64")
         await top.write(Key("za", f"nodes/{node}", INVENTORY), inventory)
         assert sent(top, node, "za").payload_digest == digest
+
+
+async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(
+    top: Controller,
+) -> None:
+    await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
+    await policy(top, "global")
+    await add_node(top, "za", "gw", "")
+    await machine(top, "gw", "aarch64")
+    first = {"serial": "old", "model": "gw-100"}
+    inventory = INVENTORY.message(architecture="aarch64", first_hardware=first)
+    await top.write(Key("za", "nodes/gw", INVENTORY), inventory)
+    for serial, digest in (("old", C), ("none", C), ("new", B)):
+        spec = NODE_SPEC.read(top.replica.state, "za", "nodes/gw")
+        assert spec is not None
+        spec.hardware.serial = serial
+        await top.write(Key("za", "nodes/gw", NODE_SPEC), spec)
+        assert sent(top, "gw", "za").payload_digest == digest, serial
 
 
 async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(
