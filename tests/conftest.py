@@ -6,6 +6,7 @@ import asyncio
 import gc
 import logging
 import os
+import random
 import re
 import shutil
 import signal
@@ -41,12 +42,20 @@ UNCONFINED_FOLDERS = frozenset(TESTS / name for name in ("journey", "process", "
 # nothing.
 ETCD_THAT_LOSES_DATA = re.compile(r"\b3\.5\.[0-2]\b")
 
-# No deadline, because the duration depends on the machine's load. In CI, the examples are the same in each run;
-# elsewhere every run has new ones.
-hypothesis.settings.register_profile("project", deadline=None)
-hypothesis.settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
-hypothesis.settings.register_profile("quick", deadline=None, max_examples=15)
-hypothesis.settings.load_profile("ci" if IN_CI else "project")
+# By default every run tries the same few examples, and no check depends on the machine's speed.
+# `--hypothesis-profile=thorough` searches for new failures.
+hypothesis.settings.register_profile(
+    "deterministic",
+    max_examples=20,
+    derandomize=True,
+    database=None,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+hypothesis.settings.load_profile("deterministic")
+hypothesis.settings.register_profile(
+    "thorough", hypothesis.settings(), max_examples=300, derandomize=False, print_blob=True
+)
 
 
 # A shell that runs tests in the background may make them ignore SIGINT, and child processes inherit that.
@@ -66,10 +75,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="write the scenarios' output anew")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Uses fewer examples in quick runs. Does not collect garbage while tests are found, because there is none."""
-    if config.option.markexpr == "quick":
-        hypothesis.settings.load_profile("quick")
+def pytest_configure() -> None:
+    """Disables garbage collection while tests are collected, which produces almost no garbage."""
     gc.disable()
 
 
@@ -136,6 +143,12 @@ def _confine_by_folder(request: pytest.FixtureRequest) -> None:
         and "outside" not in request.fixturenames
     ):
         request.getfixturevalue("confinement")
+
+
+@pytest.fixture(autouse=True)
+def _seed_random(request: pytest.FixtureRequest) -> None:
+    """Gives a test the same random data and retry jitter in every run."""
+    random.seed(request.node.name)
 
 
 @pytest.fixture

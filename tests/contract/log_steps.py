@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
 from controller.eventlog.port import (
@@ -9,11 +10,17 @@ from controller.eventlog.port import (
     Head,
     Log,
     Mastership,
+    StoredLog,
 )
 
 #: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
 TTL_S = 6.0
 PATIENCE_S = 60.0
+
+NONCE = bytes(range(16))
+NewLog = Callable[[], StoredLog]
+OpenLog = Callable[[], Awaitable[StoredLog]]
+"""Opens another log on the store, as another replica does."""
 
 
 async def append_all(log: Log, mastership: Mastership, head: Head, commits: list[bytes]) -> Head:

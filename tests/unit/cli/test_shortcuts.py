@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from souverix.cli.output.output import escape_unprintable
@@ -14,6 +14,7 @@ from souverix.cli.output.table import NOTHING
 from souverix.cli.output.yaml_writer import emitted, written
 from souverix.cli.results import cells, rows_of
 from souverix.v1 import node_pb2
+from tests.examples import examples
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 
@@ -45,7 +46,7 @@ DOCUMENTS = st.recursive(
 @given(DOCUMENTS)
 @example({"a": [[{"b": ["word " * 30 + "end", {}, []]}, "one\ntwo"]], "Zürich": {"c": 1e22}})
 @example({"at": {f"a{n}": "b " + "c" * length + " d" for n, length in enumerate(range(66, 76))}})
-@settings(max_examples=300)
+@examples(percent=300)
 def test_yaml_is_that_of_the_library(document: Any) -> None:
     unshared = json.loads(json.dumps(document))
     assert written(unshared) == emitted(unshared)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.dial.validity import why_not_valid
 from souverix.trust.authority import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.keys import new_tls_key
+from tests.examples import examples
 
 SECOND = timedelta(seconds=1)
 
 
-@settings(max_examples=30)
+@examples(percent=30)
 @given(st.datetimes(datetime(1971, 1, 1), datetime(2100, 1, 1), timezones=st.just(UTC)))
 def test_it_agrees_with_the_library_in_both_encodings_of_times(made_at: datetime) -> None:
     (root,) = new_root(new_tls_key(), "fleet.example", "global", made_at).certificates

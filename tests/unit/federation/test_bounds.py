@@ -315,7 +315,7 @@ def history(chance: random.Random) -> Tree:
     return tree
 
 
-@examples(60)
+@examples(percent=60)
 @given(st.integers(0, 2**32), st.integers(0, 2**32))
 def test_whatever_the_order_of_arrival_the_outcome_is_the_same(seed: int, order: int) -> None:
     tree = history(random.Random(seed))
@@ -341,7 +341,7 @@ def test_whatever_the_order_of_arrival_the_outcome_is_the_same(seed: int, order:
     assert outcomes[0] == outcomes[1]
 
 
-@examples(30)
+@examples(percent=30)
 @given(st.integers(0, 2**32))
 def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed: int) -> None:
     chance = random.Random(seed)

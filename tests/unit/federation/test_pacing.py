@@ -54,7 +54,7 @@ def test_the_first_reports_go_at_once_and_a_steady_flow_once_a_tick(
     assert has_all(below, above)
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=20)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.integers(0, 2 * BURST), st.booleans()), max_size=5))
 def test_after_a_tick_or_another_write_the_peer_has_what_it_would_have_without_pacing(
     root: MemoryController, region: MemoryController, steps: list[tuple[int, bool]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -22,7 +22,7 @@ from souverix.payloads.link_limits import LinkLimits
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import connectivity_pb2, node_pb2, payload_pb2, payload_pb2_grpc
 
-CONTENT = os.urandom(3 * PIECE_BYTES)
+CONTENT = random.Random(1).randbytes(3 * PIECE_BYTES)
 DIGEST = sha256_digest(CONTENT)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import os
+import random
 import subprocess
 import sys
 import tarfile
@@ -237,7 +238,7 @@ async def test_a_false_delta_gives_way_to_the_whole_payload(
 
 
 async def test_a_delta_that_gains_nothing_is_tried_once(root: Level) -> None:
-    unrelated = await root.upload(tar_of(os.urandom(len(OLD))))
+    unrelated = await root.upload(tar_of(random.randbytes(len(OLD))))
     assert [await root.find(unrelated, [OLD_DIGEST]) for _ in range(2)] == [None, None]
     assert root.made == 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from collections import namedtuple
 from pathlib import Path
@@ -24,7 +25,7 @@ from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 
-CONTENT = os.urandom(3 * PIECE_BYTES + 1000)
+CONTENT = random.Random(1).randbytes(3 * PIECE_BYTES + 1000)
 DIGEST = sha256_digest(CONTENT)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -90,7 +90,7 @@ def test_what_the_disk_does_not_take_waits_in_bounded_memory(tmp_path: Path) -> 
     (tmp_path / "file").touch()
     receiver = Receiver()
     waiting = Buffer("spans", receiver.send, tmp_path / "file" / "spans", 1 << 30)
-    requests = [os.urandom(buffer.MAX_MEMORY_BYTES * 2 // 5) for _ in range(4)]
+    requests = [random.randbytes(buffer.MAX_MEMORY_BYTES * 2 // 5) for _ in range(4)]
     for request in requests:
         waiting.put(request)
     assert receiver.drain(waiting)[-2:] == requests[-2:]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 import itertools
 import json
-import os
+import random
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +40,9 @@ REF_NAME = "org.opencontainers.image.ref.name"
 @pytest.fixture
 def image(scripted: ScriptedRegistry) -> oci.Image:
     """The image app:1."""
-    digest = scripted.blobs.index(scripted.blobs.manifest("amd64", layer({"a": os.urandom(2000)})))
+    digest = scripted.blobs.index(
+        scripted.blobs.manifest("amd64", layer({"a": random.randbytes(2000)}))
+    )
     scripted.tag("1", digest)
     return scripted.blobs.image(digest, "amd64")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import os
+import random
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -229,7 +229,7 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
 async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(
     served: Controller,
 ) -> None:
-    chunks = [os.urandom(20_000) for _ in range(5)]
+    chunks = [random.randbytes(20_000) for _ in range(5)]
     agent = ScriptedAgent(served)
     await agent.greet()
     await agent.report(1, inventory=inventory(*chunks, b"never sent"))
@@ -246,7 +246,7 @@ async def test_handshakes_that_record_new_keys_are_limited(served: Controller) -
         agent = ScriptedAgent(served, run="one")
         await agent.say(hello=agent.hello())
         proof = agent.proof(await agent.hear())
-        proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=os.urandom(32)))
+        proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=random.randbytes(32)))
         await agent.say(proof=proof)
         answer = await agent.hear()
     assert answer.goodbye.reason == nodelink_pb2.LINK_END_BUSY

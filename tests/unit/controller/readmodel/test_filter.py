@@ -307,14 +307,14 @@ def filters() -> st.SearchStrategy[str]:
     )
 
 
-@examples(400)
+@examples(percent=400)
 @given(st.data())
 def test_columns_and_twins_agree(data: st.DataObject) -> None:
     text = data.draw(filters())
     assert by_columns(text) == by_interpreter(text), text
 
 
-@examples(60)
+@examples(percent=60)
 @given(st.data())
 def test_a_row_alone_fits_as_it_does_among_all(data: st.DataObject) -> None:
     text = data.draw(filters())

@@ -43,7 +43,7 @@ class Followed:
             pass
 
 
-@examples(40)
+@examples(percent=40)
 @given(seed=st.integers(0, 10_000), begun_after=st.integers(0, 60), pauses=st.integers(1, 30))
 def test_live_columns_are_those_rebuilt_from_the_log(
     seed: int, begun_after: int, pauses: int

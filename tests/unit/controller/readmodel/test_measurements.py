@@ -25,7 +25,7 @@ from tests.unit.controller.readmodel.fleets import tree
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 
-@examples(20)
+@examples(percent=20)
 @given(seed=st.integers(0, 100_000), pauses=st.integers(1, 6))
 def test_rows_are_always_those_of_whole_nodes(seed: int, pauses: int) -> None:
     fleet = ReportingFleet(seed, nodes=4)

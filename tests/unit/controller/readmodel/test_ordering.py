@@ -46,7 +46,7 @@ KEYS = {
 }
 
 
-@examples(200)
+@examples(percent=200)
 @given(
     seed=st.integers(0, 30),
     order=st.lists(

@@ -114,7 +114,7 @@ def made_anew(controller: MemoryController) -> LiveColumns:
     return rebuilt
 
 
-@examples(40)
+@examples(percent=40)
 @given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
 # A node that was found not to exist came into being before that was stored.
 @example(seed=4588, fleet_type=RandomFleet)

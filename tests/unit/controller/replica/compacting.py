@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -55,7 +55,7 @@ class Compacting:
     async def write(self, count: int = 1) -> None:
         """Commits of some 2 KB, which do not compress."""
         for _ in range(count):
-            body = policy_pb2.PolicySpec(version=os.urandom(1024).hex())
+            body = policy_pb2.PolicySpec(version=random.randbytes(1024).hex())
             await self.replica.journal().submit(
                 lambda p, body=body: p.write("zone", "policies/p", POLICY, body, principal="u")  # type: ignore[misc]
             )

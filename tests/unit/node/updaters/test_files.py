@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import shutil
 import subprocess
 import tarfile
@@ -33,7 +34,7 @@ def archive(directory: Path, version: str, *, size: int = 10) -> Path:
     content = directory / f"content-{version}"
     content.mkdir(parents=True)
     content.joinpath("program").write_text(version)
-    content.joinpath("data").write_bytes(os.urandom(size))
+    content.joinpath("data").write_bytes(random.randbytes(size))
     path = directory / f"{version}.tar"
     with tarfile.open(path, "w:gz" if version.endswith("gz") else "w") as tar:
         tar.add(content, ".")

@@ -123,7 +123,7 @@ def without_first_seen(items: set[Item]) -> set[Item]:
     }
 
 
-@examples(14)
+@examples(percent=14)
 @given(seed=st.integers(0, 100_000))
 def test_after_each_commit_the_items_are_those_of_the_plain_checks(seed: int) -> None:
     async def compare() -> None:
@@ -138,7 +138,7 @@ def test_after_each_commit_the_items_are_those_of_the_plain_checks(seed: int) ->
     asyncio.run(compare())
 
 
-@examples(14)
+@examples(percent=14)
 @given(seed=st.integers(0, 100_000))
 def test_a_feed_that_lags_and_one_that_starts_late_come_to_the_same_items(seed: int) -> None:
     async def compare() -> None:

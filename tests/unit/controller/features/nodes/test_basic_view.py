@@ -54,7 +54,7 @@ def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
     return [values(MessageToDict(apply_read_mask(BASIC_FIELDS, node))) for node in nodes]
 
 
-@examples(30)
+@examples(percent=30)
 @given(seed=st.integers(0, 10_000), is_cut_off=st.booleans())
 def test_the_columns_give_the_values_and_the_table_of_whole_nodes(
     seed: int, is_cut_off: bool

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import random
 from typing import Any
 
 import grpc
@@ -32,7 +32,7 @@ from tools.lab.waiting import until
 
 
 async def test_what_was_acknowledged_outlasts_the_disk_of_the_master(replicas: Replicas) -> None:
-    second, payload = await replicas.start("r2"), os.urandom(1_200_000)
+    second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
     assert not (await upload(stub, payload)).lacking_replicas
@@ -141,7 +141,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     assert isinstance(first.log, ArchivedLog)
     log = first.log
     for _ in range(30):
-        record = audit_pb2.AuditRecord(principal="user:alice", message=os.urandom(1000).hex())
+        record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
         await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
     await until(lambda: len(log.only_archived()) > 1, "the compaction")
     second = (await replicas.start("r2")).replica

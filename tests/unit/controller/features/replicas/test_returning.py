@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 from asyncio import to_thread
 
 import grpc
@@ -50,7 +50,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
         for step in (SWITCH, FINISH):
             await to_thread(operator.advance, DOMAIN, step)
     for _ in range(30):
-        record = audit_pb2.AuditRecord(principal="user:alice", message=os.urandom(1000).hex())
+        record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
         await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
     assert isinstance(log, ArchivedLog)
     await until(lambda: log.start > missed_from, "the compaction")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
-CONTENT = os.urandom(2 * PIECE_BYTES + 17)
+CONTENT = random.Random(1).randbytes(2 * PIECE_BYTES + 17)
 DIGEST = sha256_digest(CONTENT)
 
 

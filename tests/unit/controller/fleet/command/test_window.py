@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from unittest.mock import patch
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.command import deliverer, window
@@ -27,6 +27,7 @@ from controller.fleet.command.inputs import (
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.window import MAX_HOLD_MS, PLACES
 from souverix.v1 import command_pb2
+from tests.examples import examples
 
 PING = command_pb2.Action(ping=command_pb2.Ping())
 HOUR_MS = 3_600_000
@@ -185,7 +186,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
             zone.fail_over()
 
 
-@settings(max_examples=60)
+@examples(percent=60)
 @given(_HAPPENINGS, st.sampled_from([1, 2, 5, PLACES]))
 def test_the_promises_of_delivery_hold_with_any_window(
     happenings: list[Happening], places: int
@@ -207,7 +208,7 @@ def test_the_promises_of_delivery_hold_with_any_window(
         assert len({e.state for e in zone.records if e.target == target and e.is_terminal}) == 1
 
 
-@settings(max_examples=40)
+@examples(percent=40)
 @given(_HAPPENINGS)
 def test_a_window_changes_no_outcome_of_commands_that_may_be_repeated(
     happenings: list[Happening],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.moves.effects import NodeChanges
@@ -18,6 +18,7 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import node_pb2, policy_pb2
+from tests.examples import examples
 from tests.federation_fixture import ROOT, root_controller
 
 NODE = "nodes/n1"
@@ -120,7 +121,7 @@ def test_the_ranks_of_a_declaration_are_bounded() -> None:
     assert fleet.desired.configuration["0"] == 1
 
 
-@settings(max_examples=40)
+@examples(percent=40)
 @given(
     st.lists(
         st.tuples(st.sampled_from(["policy", "own", "layer"]), st.sampled_from("ab")), max_size=8

@@ -1,0 +1,30 @@
+"""A simulation depends only on its seed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_seed_is_the_same_simulation_in_every_process() -> None:
+    told = set()
+    for hash_seed in ("1", "2"):
+        done = subprocess.run(
+            [sys.executable, "-m", "tests.simulation", "--seed", "25", "--verbose"],
+            capture_output=True,
+            text=True,
+            check=True,
+            cwd=ROOT,
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        )
+        told.add(done.stdout)
+    assert len(told) == 1
+    assert "the rollouts are at rest" in (output := told.pop())
+    assert "seed 25 holds" in output

@@ -1,0 +1,38 @@
+"""Many simulated fleets with random faults hold every invariant."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.campaign import FAILURES_SHOWN, Summary, run_campaign
+
+FLEETS = 1000
+
+
+def check(summary: Summary, seeds: int) -> None:
+    """Checks that all invariants held, and that the fleets had enough faults."""
+    assert not summary.failures, "\n".join(map(str, summary.failures[:FAILURES_SHOWN]))
+    assert summary.seeds == seeds
+    assert summary.figures.conflicts > seeds / 4
+    assert summary.figures.crashes > seeds / 4
+    assert summary.figures.cuts > seeds
+    assert summary.figures.transfers > seeds / 4
+    assert summary.figures.strategy_changes > seeds / 4
+    assert summary.figures.rotations > seeds / 4
+    assert summary.figures.expulsions > seeds / 4
+    assert summary.figures.forgeries > seeds / 8
+    assert summary.figures.full_logs > seeds / 4
+    assert summary.figures.restores > seeds / 8
+    assert summary.figures.waits > seeds / 8
+    assert summary.figures.clashes > seeds / 8
+    assert summary.figures.retirements > seeds / 8
+    assert summary.figures.moves > seeds / 16
+    assert summary.figures.rollouts > seeds / 8
+    assert summary.figures.removed > seeds / 2
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("outside")
+@pytest.mark.timeout(900)
+def test_a_thousand_fleets_hold_every_invariant() -> None:
+    check(run_campaign(0, FLEETS), FLEETS)
