@@ -2,9 +2,9 @@
 
 In a test that stays within its process, the clock stands still while there is work, also in threads. When all tasks
 wait, it jumps to the next timer. So waiting takes no real time, and a slow machine makes nothing time out.
-A thread can wait for time to pass only inside `Clock.run`.
+A thread can wait for time to pass only inside `time.sleep`, `asyncio.run` or `Clock.run`.
 
-In a test with sockets or processes (the fixture `outside`), nobody knows what is on its way. The clock runs in real
+In a test with sockets or processes, nobody knows what is on its way. The clock runs in real
 time there, and jumps only within `Clock.advance`.
 
 `datetime.now` follows the clock too. File timestamps do not.
@@ -77,6 +77,10 @@ class Clock:
         clocks = {time.CLOCK_BOOTTIME: boot_ns}
         patch.setattr(time, "clock_gettime_ns", lambda clock: clocks[clock]())
         patch.setattr(time, "clock_gettime", lambda clock: clocks[clock]() / 1e9)
+        if not runs_in_real_time:
+            patch.setattr(time, "sleep", self._sleep)
+            patch.setattr("souverix.client.blocking._BlockingCalls._sleep", self._sleep)
+            patch.setattr(asyncio, "run", self.run)
 
     @staticmethod
     def running() -> Clock:
@@ -120,6 +124,9 @@ class Clock:
         """Waits until no task can go on unless time passes or a socket has data. Work in threads has ended then."""
         self._idle_waiters.append(waiter := self._loop.create_future())
         await waiter
+
+    def _sleep(self, seconds: float) -> None:
+        self.run(self.advance(seconds=seconds))
 
     def _from(self, first_ns: int) -> Callable[[], int]:
         """Returns a clock that shows `first_ns` when this one begins."""

@@ -24,7 +24,7 @@ REFUSED = (
     (socket.socket, ("bind", "connect", "connect_ex")),
     (subprocess.Popen, ("__init__",)),
 )
-RULE = "a test that opens a socket or starts a process takes the fixture `outside`"
+RULE = "a test that opens a socket or starts a process belongs in tests/process"
 
 _refused: list[str] = []
 

@@ -116,13 +116,19 @@ def _verify_signatures_once() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session")
-def outside() -> None:
-    """Lets a test open sockets, start processes and use real gRPC."""
+@pytest.fixture(scope="session", autouse=True)
+def _examples_independent_of_imports() -> Iterator[None]:
+    """Stops Hypothesis from drawing constants from imported modules, which depend on the tests that ran before."""
+    with pytest.MonkeyPatch.context() as patch:
+        if hypothesis.settings().derandomize:
+            patch.setattr(
+                "hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False
+            )
+        yield
 
 
 @pytest.fixture
-def hsm(outside: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
+def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
     """An empty PKCS#11 token."""
     with softhsm_in(tmp_path, monkeypatch) as made:
         made.create()
@@ -130,18 +136,15 @@ def hsm(outside: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 
 @pytest.fixture
-def confinement(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def confinement() -> Iterator[None]:
     """Runs gRPC in memory, and fails the test if it opens a socket or starts a process."""
-    with confined(monkeypatch):
+    with pytest.MonkeyPatch.context() as patch, confined(patch):
         yield
 
 
 @pytest.fixture(autouse=True)
 def _confine_by_folder(request: pytest.FixtureRequest) -> None:
-    if (
-        UNCONFINED_FOLDERS.isdisjoint(request.path.parents)
-        and "outside" not in request.fixturenames
-    ):
+    if UNCONFINED_FOLDERS.isdisjoint(request.path.parents):
         request.getfixturevalue("confinement")
 
 
@@ -152,11 +155,15 @@ def _seed_random(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture
-async def clock(request: pytest.FixtureRequest) -> AsyncIterator[Clock]:
+async def clock(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Clock]:
     """The test's clock: virtual in a confined test, and otherwise real time that the test can advance."""
     in_real_time = "confinement" not in request.fixturenames
     with virtual_clock(asyncio.get_running_loop(), runs_in_real_time=in_real_time) as clock:
         yield clock
+        # If the test has patched `time` too, undoing that later would reinstall this clock.
+        monkeypatch.undo()
 
 
 def find_program(name: str) -> Path:
@@ -169,7 +176,7 @@ def find_program(name: str) -> Path:
 
 
 @pytest.fixture(scope="session")
-def etcd_binary(outside: None) -> Path:
+def etcd_binary() -> Path:
     """The etcd server."""
     program = find_program("etcd")
     version = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
@@ -179,25 +186,25 @@ def etcd_binary(outside: None) -> Path:
 
 
 @pytest.fixture(scope="session")
-def etcdctl_binary(outside: None) -> Path:
+def etcdctl_binary() -> Path:
     """etcd's command line."""
     return find_program("etcdctl")
 
 
 @pytest.fixture(scope="session")
-def grpcurl_binary(outside: None) -> Path:
+def grpcurl_binary() -> Path:
     """The gRPC command line."""
     return find_program("grpcurl")
 
 
 @pytest.fixture(scope="session")
-def buf_binary(outside: None) -> Path:
+def buf_binary() -> Path:
     """The protobuf linter. Its `buf curl` is also a gRPC command line."""
     return find_program("buf")
 
 
 @pytest.fixture(scope="session")
-def registry(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
+def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
     """A registry of images without logins. Tests share it, so each takes a repository of its own."""
     directory = tmp_path_factory.mktemp("registry")
     starter = ProcessStarter(directory)
@@ -208,7 +215,7 @@ def registry(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.fixture(scope="session")
-def cosign(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Cosign:
+def cosign(tmp_path_factory: pytest.TempPathFactory) -> Cosign:
     """cosign 2 and 3, with a key."""
     programs = {major: find_program(f"cosign{major}") for major in (2, 3)}
     return Cosign(programs, tmp_path_factory.mktemp("cosign"))
@@ -223,7 +230,7 @@ def signed_images(
 
 
 @pytest.fixture
-def start_process(outside: None, tmp_path: Path) -> Iterator[ProcessStarter]:
+def start_process(tmp_path: Path) -> Iterator[ProcessStarter]:
     """Starts processes, with logs in `tmp_path`. All are stopped when the test ends."""
     starter = ProcessStarter(tmp_path)
     yield starter
@@ -263,7 +270,7 @@ def tmpfs_path() -> Iterator[Path]:
 
 
 @pytest.fixture
-def new_tpm(outside: None) -> Iterator[Callable[..., swtpm.Swtpm]]:
+def new_tpm() -> Iterator[Callable[..., swtpm.Swtpm]]:
     """Starts simulated TPMs, with the arguments of `Swtpm`. They end with the test."""
     if not swtpm.is_installed():
         pytest.skip("swtpm is not installed")

@@ -175,16 +175,10 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         loop = stack.enter_context(asyncio.Runner()).get_loop()
         clock = stack.enter_context(virtual_clock(loop))
 
-        def sleep(seconds: float) -> None:
-            clock.run(clock.advance(seconds=seconds))
-
         # These two must be undone before the virtual clock is removed.
         skew, true_time_ns = stack.enter_context(patch.context()), time.time_ns
         skew.setattr(time, "time_ns", lambda: true_time_ns() + _clock_skew_ns())
         skew.setattr(time, "time", lambda: time.time_ns() / 1e9)
-        patch.setattr(time, "sleep", sleep)
-        patch.setattr("souverix.client.blocking._BlockingCalls._sleep", staticmethod(sleep))
-        patch.setattr(asyncio, "run", lambda coroutine: Clock.running().run(coroutine))
         patch.setattr(loop, "add_signal_handler", _add_signal_handler)
         patch.setattr("souverix.node.process.LinuxHost", lambda: _current_host().hardware)
         for module in ("souverix.node.process", "souverix.node.relay.process"):

@@ -13,7 +13,7 @@ from tests.tar_releases import application
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import eventually, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 ADD = ("--updater", "web=files", "--target-component", "web=1")
 

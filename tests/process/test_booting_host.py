@@ -21,8 +21,6 @@ from tests.unit.console.settings_files import write_settings
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 ROOT = "global"
 PROJECT = Path(__file__).resolve().parents[2]
 

@@ -7,8 +7,6 @@ import tarfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-import pytest
-
 from souverix.payloads.files import name_of
 from souverix.trust.documents import sha256_digest
 from tests.process.ctl import Ctl
@@ -53,7 +51,6 @@ def offer(top: Ctl, directory: Path, version: str) -> str:
     return name_of(sha256_digest(archive.read_bytes()))
 
 
-@pytest.mark.system
 def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> None:
     def holders(payload: str) -> set[str]:
         files = tmp_path.glob(f"**/components/gateway/payloads/{payload}")

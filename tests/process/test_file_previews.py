@@ -14,7 +14,7 @@ from tests.process.updated_nodes import TOP, Node, Site, new_site
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 MANIFEST = """
 component = "web"

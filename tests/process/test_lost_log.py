@@ -19,7 +19,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.usefixtures("outside"), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 ROOT, ZONE = "global", "edge-zone-a1"
 

@@ -21,8 +21,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
-pytestmark = pytest.mark.system
-
 TOP, ZONE, NODE = "global", "zone", "edge-1"
 ALICE, BOB, BUILD, THIEF = map(Signer, ("alice", "bob", "build", "thief"))
 OWNERS = (ALICE.pinned(signs_pins=True), BOB.pinned(signs_pins=True))

@@ -13,8 +13,6 @@ from tests.process.updated_nodes import TOP, Node, Site, new_site
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 
-pytestmark = pytest.mark.system
-
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:

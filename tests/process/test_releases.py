@@ -8,15 +8,12 @@ import os
 import tarfile
 from pathlib import Path
 
-import pytest
-
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 
-@pytest.mark.system
 def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(
     tmp_path: Path,
 ) -> None:

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from souverix.trust.identity import Kind
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
-
-pytestmark = pytest.mark.system
 
 PLANS = [
     DomainPlan("global", kind="global", level="global", log="sqlite"),

@@ -5,12 +5,10 @@ What a rollout says is compared with the files on the nodes.
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import stat
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
@@ -18,50 +16,18 @@ import pytest
 
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
-from tests.forked_programs import CONSTANTS
-from tests.machine import Machine
 from tests.process.ctl import Ctl
-from tests.process.shipped_updaters import PACKAGES, updater_behind
-from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site, new_site
+from tests.process.rollout_sites import TO_2
+from tests.process.rollout_sites import federation as federation
+from tests.process.rollout_sites import site as site
+from tests.process.shipped_updaters import updater_behind
+from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site
 from tests.signers import Signer
-from tests.small_disk import may_mount
 from tools.lab.clients import PRINCIPAL
-from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
-
-pytestmark = pytest.mark.system
-
-TO_2 = ("--target-version", "2.0")
 
 #: A rollout with this condition passes over a node until its door is open.
 IF_OPEN = ("--condition", "labels.door != shut")
-
-#: Pauses that would be most of the time of these tests.
-SHORTENED = (
-    "controller.features.rollouts.reconciler.POLL_INTERVAL_S",
-    "souverix.node.work.components.POLL_S",
-)
-
-_numbers = itertools.count(1)
-
-
-@pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
-    directory = tmp_path_factory.mktemp("rollouts")
-    with (
-        pytest.MonkeyPatch.context() as patch,
-        LocalFederation(directory, [TOP], admins=["user:bob"]) as running,
-    ):
-        for name in SHORTENED:
-            patch.setitem(CONSTANTS, name, 0.2)
-        running.start_all()
-        yield running
-
-
-@pytest.fixture
-def site(federation: LocalFederation) -> Iterator[Site]:
-    with new_site(federation, f"site{next(_numbers)}") as found:
-        yield found
 
 
 def set_door(site: Site, node: Node, door: str) -> None:
@@ -469,25 +435,3 @@ def test_odd_modes_in_archives_neither_block_updates_nor_give_rights(site: Site)
     assert node.runs() == "app 4.0"
     assert [stat.S_IMODE(node.file(name).stat().st_mode) for name in modes] == [0o755] * 3 + [0o644]
     wait_until(lambda: not (node.directory / "app/releases/2.0").exists(), "2.0 is removed")
-
-
-def test_packages_that_belong_together_fall_back_and_are_undone_together(site: Site) -> None:
-    if not may_mount(site.federation.directory):
-        pytest.skip("needs the permission to mount")
-    with Machine(site.federation.directory) as machine:
-
-        def installed() -> list[str]:
-            return machine.run("dpkg-query", "--show", "app", "app-common").split()[1::2]
-
-        machine.run("sh", "-ec", PACKAGES)
-        updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
-        node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
-        site.await_reports()
-        good = site.roll_out("good", *TO_2)
-        good.reaches("COMPLETED", succeeded=1)
-        assert installed() == ["2.0", "2.0"]
-        site.roll_out("bad", "--target-version", "3.0").reaches("PAUSED", failed=1)
-        assert installed() == ["2.0", "2.0"]
-        good.undo().reaches("COMPLETED", succeeded=1)
-        assert installed() == ["1.0", "1.0"]
-        node.stop()

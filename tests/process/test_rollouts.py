@@ -97,7 +97,6 @@ def running(tmp_path: Path) -> Iterator[Running]:
             yield found
 
 
-@pytest.mark.system
 @pytest.mark.timeout(400)
 def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(running: Running) -> None:
     top = running.at(TOP)

@@ -157,7 +157,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             assert "Traceback" not in each.log_path.read_text(), each.log_path
 
 
-@pytest.mark.system
 def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path) -> None:
     key, known = tmp_path / "key", tmp_path / "known_hosts"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)

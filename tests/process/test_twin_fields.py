@@ -308,7 +308,6 @@ def leave(life: Life) -> None:
         life.shows("Node.lifecycle")
 
 
-@pytest.mark.system
 @pytest.mark.timeout(600)
 def test_each_field_of_a_twin_is_filled_or_has_a_reason(life: Life) -> None:
     for step in (enroll, drift, update, drift_again, roll_out, go_wrong, be_cut_off, leave):

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 import tomllib
 from importlib.metadata import entry_points, requires, version
-from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 from google.protobuf import __version__ as protobuf_version
@@ -78,36 +74,6 @@ def test_the_commands_are_installed() -> None:
     assert commands["souverix-fleetsim"] == "souverix.fleetsim.main:main"
     assert commands["souverixctl"] == "souverix.cli.main:main"
     assert commands["souverix-console"] == "souverix.console.main:main"
-
-
-@pytest.mark.usefixtures("outside")
-def test_the_client_needs_nothing_but_its_requirements(tmp_path: Path) -> None:
-    build = "from hatchling.build import build_wheel; import sys; build_wheel(sys.argv[1])"
-    subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT / "client", check=True)
-    (wheel,) = tmp_path.glob("souverix_client-*.whl")
-    for module in ("grpc", "google", "typing_extensions"):
-        found = find_spec(module)
-        assert found is not None
-        place = Path(next(iter(found.submodule_search_locations or ()), found.origin or ""))
-        tmp_path.joinpath(place.name).symlink_to(place)
-    use = "import sys; sys.path += sys.argv[1:]; import souverix.client, souverix.v1.node_pb2"
-    subprocess.run([sys.executable, "-I", "-S", "-c", use, tmp_path, wheel], check=True)
-
-
-@pytest.mark.usefixtures("outside")
-def test_updaters_are_shipped_as_programs(tmp_path: Path) -> None:
-    build = "from hatchling.build import build_wheel; import sys; build_wheel(sys.argv[1])"
-    subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT, check=True)
-    (wheel,) = tmp_path.glob("*.whl")
-    shipped = {
-        Path(file.filename).name: file.external_attr >> 16 & 0o111
-        for file in ZipFile(wheel).infolist()
-        if file.filename.startswith("souverix/node/updaters/")
-    }
-    assert shipped["files"] == 0o111
-    assert shipped == {
-        path.name: path.stat().st_mode & 0o111 for path in ROOT.glob("souverix/node/updaters/*")
-    }
 
 
 def test_generation_makes_importable_packages(tmp_path: Path) -> None:

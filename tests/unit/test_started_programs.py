@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import ControllerConfig, ControllerSection, LogSection, TrustSection
-from controller.eventlog.child_process import run_module
 from controller.replica.configured_log import open_log
 from souverix.node.errors import StateDirUnusable
 from souverix.node.storage.statedir import StateDir
@@ -31,15 +30,6 @@ def test_python_is_never_started_with_the_working_directory_on_its_path() -> Non
     programs = [file for file in files if file.suffix in ("", ".py", ".sh", ".service", ".yml")]
     unsafe = [file for file in programs if UNSAFE_START.search(file.read_text(errors="replace"))]
     assert unsafe == []
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_child_process_ignores_a_module_in_the_working_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "souverix.py").write_text("print('planted')")
-    monkeypatch.chdir(tmp_path)
-    assert await run_module("souverix.settings.toml_file") == b""
 
 
 def test_an_agent_makes_an_existing_state_directory_private(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ MAY_SLEEP = {
     "slow_memory_link.py": "the delay of a line, on the clock of tests",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
-    "test_writing_behind.py": "copies catch a writing thread at different points",
+    "test_store_copies.py": "copies catch a writing thread at different points",
 }
 
 IMPORT_OF_A_TEST = re.compile(r"^\s*(from tests\b.*\btest_|import tests\b.*\btest_)", re.MULTILINE)

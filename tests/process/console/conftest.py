@@ -13,14 +13,14 @@ from tools.lab.browser import chromium
 
 
 @pytest.fixture(scope="module")
-def stage(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     """A federation for one module, so that no test depends on which others its worker has run."""
     with staged(tmp_path_factory.mktemp("stage")) as stage:
         yield stage
 
 
 @pytest.fixture(scope="module")
-def browser(outside: None) -> Iterator[Browser]:
+def browser() -> Iterator[Browser]:
     """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
     # The same engine without the rest of a browser, which takes processor time for each window and page.
     with chromium(shutil.which("chromium-headless-shell") or "chromium") as browser:

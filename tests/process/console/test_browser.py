@@ -21,7 +21,7 @@ from tests.process.console.windows import opened
 from tools.lab.browser import PHONE
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 #: Most keys from the beginning of a page to what the keyboard is to reach.
 MAX_KEYS = 100

@@ -244,7 +244,6 @@ def test_nobody_comes_with_a_token_that_the_controller_refuses(shared: Shared) -
             assert refused.status_code == 403
 
 
-@pytest.mark.system
 def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(
     shared: Shared, browser: Browser
 ) -> None:

@@ -7,12 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[3]
 
 
-@pytest.mark.usefixtures("outside")
 def test_a_seed_is_the_same_simulation_in_every_process() -> None:
     told = set()
     for hash_seed in ("1", "2"):

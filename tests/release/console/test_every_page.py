@@ -68,7 +68,7 @@ BARRIERS = """async () => {
   return document.documentElement.scrollWidth > innerWidth ? [...found, "wider than the screen"] : found;
 }"""
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 class Visit(NamedTuple):

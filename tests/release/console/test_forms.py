@@ -43,7 +43,7 @@ from tests.process.console.stage import (
 )
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 PAUSED = f"domains/{HARBOUR}/rollouts/recalibrate"
 

@@ -37,7 +37,7 @@ from tools.lab.waiting import wait_until
 #: A step is a click that leads to another page, or sends a form.
 MAX_STEPS = 5
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 class Zone(NamedTuple):

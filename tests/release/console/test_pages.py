@@ -34,7 +34,7 @@ from tests.process.console.stage import (
 )
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 NODES = f"/domains/{HARBOUR}/nodes"
 

@@ -21,7 +21,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
 from tools.lab.waiting import eventually, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 ROOT, ZONE = "global", "zone"
 

@@ -31,8 +31,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
-pytestmark = pytest.mark.system
-
 DOMAIN = "global"
 QUOTA_BYTES = 16 * 1024 * 1024
 

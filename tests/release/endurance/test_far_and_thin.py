@@ -36,7 +36,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 ROOT, ZONE = "global", "zone"
 NODES = RELAY, BEHIND_RELAY, ALONE = "relay-1", "edge-1", "edge-2"

@@ -12,7 +12,6 @@ DURATION_S = 180.0
 MOST_PERCENT = 6.0
 
 
-@pytest.mark.system
 @pytest.mark.timeout(600)
 def test_memory_does_not_grow_with_broken_links_and_cancelled_calls() -> None:
     result = run(DURATION_S)

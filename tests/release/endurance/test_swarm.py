@@ -17,7 +17,6 @@ from tools.lab.waiting import DEADLINE_S
 NODES = range(10)
 
 
-@pytest.mark.system
 @pytest.mark.skipif(shutil.which("go") is None, reason="the load generator needs Go")
 def test_its_nodes_connect_return_with_reports_and_answer_commands() -> None:
     with (

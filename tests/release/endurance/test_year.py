@@ -20,7 +20,6 @@ def test_a_zone_lives_for_a_year() -> None:
     assert figures.removed > NODES * 360
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("seed", MANY)
 def test_other_years_hold_every_invariant(seed: int) -> None:
     assert play_year(seed).restores == 1

@@ -32,7 +32,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 SEED = int(os.environ.get("SOUVERIX_FUZZ_SEED", "1"))
 REQUESTS = int(os.environ.get("SOUVERIX_FUZZ_REQUESTS", "90"))

@@ -12,8 +12,6 @@ from tests.hostile.attack import SEED, Harmed, attack
 from tests.hostile.bundles import Bundles, bundles
 from tests.hostile.runs import Runs, runs
 
-pytestmark = pytest.mark.system
-
 
 @pytest.fixture(scope="module")
 def zones_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runs]:

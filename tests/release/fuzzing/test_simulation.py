@@ -31,8 +31,6 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.removed > seeds / 2
 
 
-@pytest.mark.system
-@pytest.mark.usefixtures("outside")
 @pytest.mark.timeout(900)
 def test_a_thousand_fleets_hold_every_invariant() -> None:
     check(run_campaign(0, FLEETS), FLEETS)

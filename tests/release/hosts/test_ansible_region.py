@@ -15,7 +15,7 @@ from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
 from tests.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 PLAYBOOK = Path(__file__).parents[3] / "deploy" / "ansible"
 
@@ -41,7 +41,7 @@ wait $! && ! [ -e lost ]
 
 
 @pytest.fixture
-def operator(outside: None, tmp_path: Path) -> Iterator[Machine]:
+def operator(tmp_path: Path) -> Iterator[Machine]:
     """An operator's machine with the playbook, and with the packages where `make packages` leaves them."""
     if not may_mount(tmp_path):
         pytest.skip("needs the permission to mount")

@@ -20,7 +20,7 @@ from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
 from tests.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.usefixtures("outside")]
+pytestmark = pytest.mark.timeout(900)
 
 REPLICAS = ("zone-1", "zone-1b", "zone-1c")
 HOSTS = ("hq", *REPLICAS, "region-a", "region-b", "zone-2", "edge-7", "edge-8")

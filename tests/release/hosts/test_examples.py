@@ -14,7 +14,7 @@ from tests.operator_shell import OperatorShell, commands_on
 from tests.remote_hosts import OPERATOR, remote_hosts
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.usefixtures("outside")]
+pytestmark = pytest.mark.timeout(900)
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 SITES = {f"edge-{number}": ("lyon", "oslo")[number % 2] for number in range(1, 7)}

@@ -23,8 +23,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-pytestmark = pytest.mark.system
-
 DOMAIN = "global"
 #: An etcd allots files of 64 MB to its own log, two of them at once.
 DISK_BYTES = {"sqlite": 12 * MIB, "embedded": 220 * MIB}

@@ -17,7 +17,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 
 NEAR, FAR = "zone-near", "zone-far"
 NODES = {"canary": NEAR, "near-1": NEAR, "far-1": FAR, "far-2": FAR}

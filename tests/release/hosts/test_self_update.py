@@ -22,7 +22,7 @@ TOP, REGION, NODE = "global", "region-a", "host-1"
 COMPONENTS = ("agent", "controller", "relay")
 
 # Each new program must start, and each broken one is given time to do so.
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 #: What an installation consists of. Other packages come from the environment of the tests.
 PACKAGES = ("controller", "federation", "souverix")

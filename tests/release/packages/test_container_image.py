@@ -19,7 +19,7 @@ from tests.remote_hosts import built_packages
 from tests.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 PACKAGING = Path(__file__).resolve().parents[3] / "deploy"
 TOOLS = ("podman", "netavark", "aardvark-dns", "iptables", "mmdebstrap")
@@ -63,7 +63,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def machine(outside: None, shared: Path) -> Iterator[Machine]:
+def machine(shared: Path) -> Iterator[Machine]:
     """A machine with podman and the image."""
     packages = built_packages()
     if not may_mount(shared):

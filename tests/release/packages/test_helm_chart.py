@@ -17,7 +17,7 @@ from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
 from tests.processes import ProcessStarter
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 HELM = Path(__file__).resolve().parents[3] / "deploy" / "helm"
 CHART = HELM / "souverix"
@@ -31,7 +31,7 @@ def call(*command: str | Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def helm(outside: None) -> Path:
+def helm() -> Path:
     return find_program("helm")
 
 

@@ -20,7 +20,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixctl")
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside"), pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 MAX_AGENT_KB = 105_000
 
@@ -109,7 +109,7 @@ RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 
 @pytest.fixture(scope="module")
-def shared(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Has the packages that `make packages` built."""
     packages = {package.name.partition("_")[0]: package for package in built_packages()}
     directory = tmp_path_factory.mktemp("shared")

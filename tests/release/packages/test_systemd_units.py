@@ -16,8 +16,6 @@ from controller.config.sections import ControllerConfig
 from souverix.node.settings import checked
 from tests.machine import Machine
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside")]
-
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = ROOT / "deploy" / "systemd"
 CONTROLLER = UNITS / "souverix-controller@.service"

@@ -66,7 +66,6 @@ OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30))}
 AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 
 
-@pytest.mark.system
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_found_by_the_check_of_its_invariant(

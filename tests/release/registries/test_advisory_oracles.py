@@ -22,8 +22,6 @@ from tests.advisories import affected, record
 from tests.conftest import find_program
 from tools.lab.osv_scanner import sbom_of, scan, write_archive
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 RECORDS = 200
 VERSIONS = 60
 
@@ -107,7 +105,6 @@ def any_entry(
     return entry
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("ecosystem", "name", "purl"),
     [("PyPI", "oak", "pkg:pypi/oak@"), ("Go", "example.org/oak", "pkg:golang/example.org/oak@v")],

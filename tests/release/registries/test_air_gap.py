@@ -24,7 +24,7 @@ from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 PAGE = "how-to/deliver-an-image-over-an-air-gap.md"
 TOP, ZONE, NODE, RELAY = "global", "island", "pump-1", "relay-1"
@@ -106,7 +106,7 @@ class Gap:
 
 
 @pytest.fixture
-def gap(outside: None, tmp_path: Path) -> Iterator[Gap]:
+def gap(tmp_path: Path) -> Iterator[Gap]:
     if not may_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     plans = [

@@ -25,8 +25,6 @@ from tests.images import Blobs
 from tests.registry import Cosign, Registry, SignedImage
 from tools.lab.layers import layer
 
-pytestmark = pytest.mark.system
-
 OTHER = "sha256:" + "0" * 64
 
 

@@ -35,8 +35,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
 
-pytestmark = pytest.mark.system
-
 IMPORT = ("create", "image", "--domain", "global", "-o", "json")
 VERIFIED = "VERIFICATION_STATE_VERIFIED"
 

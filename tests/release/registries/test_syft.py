@@ -7,8 +7,6 @@ import json
 import zipfile
 from pathlib import Path
 
-import pytest
-
 from controller.features.supply.sboms.question import read_question
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
@@ -16,8 +14,6 @@ from tests.conftest import find_program
 from tests.images import Blobs
 from tests.registry import Registry, run
 from tools.lab.layers import layer
-
-pytestmark = pytest.mark.system
 
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
 LIBSSL = "pkg:deb/debian/libssl3@3.0.11-1~deb12u2?distro=debian-12"

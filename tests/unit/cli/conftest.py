@@ -1,4 +1,4 @@
-"""Fixtures of the command line's tests: scripted controllers on real sockets."""
+"""Fixtures of the command line's tests: scripted controllers."""
 
 from __future__ import annotations
 

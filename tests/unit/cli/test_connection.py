@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -28,19 +27,15 @@ CREATED = policy_pb2.CreatePolicyResponse(
 CREATE = ("create", "policy", "a1/p1", "--target-version", "2.1.0")
 
 
-def unused_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+UNUSED_ADDRESS = "127.0.0.1:1"
 
 
-@pytest.mark.usefixtures("outside")
 async def test_next_address_is_tried_when_nobody_listens(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, CREATED)
     address = await serve(controller)
-    ran = await ctl("--server", f"{unused_address()},{address}", *CREATE)
+    ran = await ctl("--server", f"{UNUSED_ADDRESS},{address}", *CREATE)
     assert ran.exit_code == ExitCode.OK
     assert len(controller.calls) == 1
 
@@ -104,7 +99,6 @@ async def test_a_read_that_times_out_is_not_repeated(
     assert len(controller.calls) == 1
 
 
-@pytest.mark.usefixtures("outside")
 async def test_retries_are_bounded(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE)
     ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
@@ -309,7 +303,6 @@ async def test_the_principal_travels_with_every_call(
     assert said[3].startswith("user:")
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_named_context_counts_more_than_the_environment_and_less_than_an_option(
     serve: Serve,
     controller: ScriptedController,
@@ -322,7 +315,7 @@ async def test_a_named_context_counts_more_than_the_environment_and_less_than_an
     file.write_text(f'default = "lab"\n[contexts.lab]\n{lab}')
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(file))
     assert (await ctl("get", "peers")).exit_code == ExitCode.OK
-    monkeypatch.setenv("SOUVERIX_SERVER", unused_address())
+    monkeypatch.setenv("SOUVERIX_SERVER", UNUSED_ADDRESS)
     monkeypatch.setenv("SOUVERIX_PRINCIPAL", "user:env")
     assert (await ctl("get", "peers")).exit_code == ExitCode.UNAVAILABLE
     assert (await ctl("get", "peers", "--context", "lab")).exit_code == ExitCode.OK
@@ -331,20 +324,18 @@ async def test_a_named_context_counts_more_than_the_environment_and_less_than_an
     assert said == ["user:lab", "user:lab", "user:flag"]
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize("principal", ["user:ä", "user:a b", "alice", "user:", "user:" + "x" * 129])
 async def test_a_principal_no_controller_believes_is_refused(principal: str) -> None:
-    ran = await ctl("get", "peers", "--server", unused_address(), "--principal", principal)
+    ran = await ctl("get", "peers", "--server", UNUSED_ADDRESS, "--principal", principal)
     assert ran.exit_code == ExitCode.USAGE
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_user_without_a_name_is_told_to_say_one(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown() -> str:
         raise OSError("no entry for uid")
 
     monkeypatch.setattr("getpass.getuser", unknown)
-    ran = await ctl("get", "peers", "--server", unused_address())
+    ran = await ctl("get", "peers", "--server", UNUSED_ADDRESS)
     assert ran.exit_code == ExitCode.USAGE
     assert "--principal" in ran.err
 
@@ -370,7 +361,6 @@ async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator
     await server.stop(0)
 
 
-@pytest.mark.usefixtures("outside")
 async def test_who_forgets_the_certificate_is_told_so(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
@@ -388,7 +378,6 @@ async def test_who_forgets_the_certificate_is_told_so(
     assert "it is unknown whether" not in disbelieved.err
 
 
-@pytest.mark.usefixtures("outside")
 async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
     certificate_tree: CertificateTree,
 ) -> None:
@@ -399,7 +388,6 @@ async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
     assert "does not use TLS: remove --tls" in ran.err
 
 
-@pytest.mark.usefixtures("outside")
 async def test_where_nobody_listens_that_is_said() -> None:
-    ran = await ctl(*CREATE, "--server", unused_address())
+    ran = await ctl(*CREATE, "--server", UNUSED_ADDRESS)
     assert "check that a controller listens at this address" in ran.err

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
-import pty
-import subprocess
-import sys
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -20,41 +15,10 @@ from souverix.cli.global_options import Format
 from souverix.cli.output.describe import describe
 from souverix.cli.output.output import Cell, Output, styled
 from souverix.formatting import counted
-from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, reconnect_pb2
-from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import ScriptedController, ctl
-
-
-def ago(**units: float) -> Timestamp:
-    time = Timestamp()
-    time.FromDatetime(datetime.now(UTC) - timedelta(**units))
-    return time
-
-
-def node(id: str, **facts: object) -> node_pb2.Node:
-    live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    return node_pb2.Node(
-        name=f"nodes/{id}",
-        id=id,
-        domain="edge-zone-a1",
-        etag="e1",
-        connectivity=connectivity_pb2.Connectivity(link=live),
-        **facts,  # type: ignore[arg-type]
-    )
-
-
-@pytest.fixture
-async def address(serve: Serve, controller: ScriptedController) -> str:
-    nodes = [
-        node("n1", as_of_time=ago(hours=17, minutes=5)),
-        node("n2", unconfirmed=True, conflicted_aspects=["desired_state"]),
-        node("n\x1b[31m\x9b3"),
-    ]
-    controller.on(
-        node_pb2.ListNodesRequest,
-        node_pb2.ListNodesResponse(nodes=nodes, as_of_time=ago(minutes=3, seconds=5)),
-    )
-    return await serve(controller)
+from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2
+from tests.unit.cli.listed_nodes import address as address
+from tests.unit.cli.listed_nodes import node
+from tests.unit.cli.scripted import ctl
 
 
 async def test_a_table_shows_ages_marks_and_freshness(address: str) -> None:
@@ -94,71 +58,6 @@ async def test_text_from_the_fleet_cannot_act_on_a_terminal(address: str, format
     ran = await ctl("get", "nodes", "--server", address, "-o", format)
     assert "n\\x1b[31m" in ran.out or "n\\u001b[31m" in ran.out or "n\\e[31m" in ran.out
     assert not {"\x1b", "\x9b"} & set(ran.out)
-
-
-def on_terminal(*arguments: str, **environment: str) -> bytes:
-    """Standard output of a real run whose stdout is a terminal."""
-    leader, follower = pty.openpty()
-    with os.fdopen(leader, "rb", buffering=0) as terminal:
-        try:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "souverix.cli.main", *arguments],
-                stdout=follower,
-                stderr=subprocess.PIPE,
-                env={**os.environ, "TERM": "xterm-256color", **environment},
-            )
-        finally:
-            os.close(follower)
-        with process:
-            process.communicate(timeout=60)
-        seen = b""
-        while True:
-            try:
-                seen += terminal.read(65536)
-            except OSError:  # how a pty says that its other side is closed
-                return seen
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize(
-    ("arguments", "environment", "coloured"),
-    [
-        ((), {}, True),
-        (("--no-color",), {}, False),
-        ((), {"NO_COLOR": "1"}, False),
-        ((), {"TERM": "dumb"}, False),
-    ],
-)
-async def test_colours_are_for_terminals_that_want_them(
-    address: str, arguments: tuple[str, ...], environment: dict[str, str], coloured: bool
-) -> None:
-    seen = await asyncio.to_thread(
-        on_terminal, "get", "nodes", "--server", address, *arguments, **environment
-    )
-    assert b"n1" in seen
-    assert (b"\x1b[" in seen) is coloured
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize("terminal", ["xterm", "dumb", "unknown"])
-async def test_ids_are_whole_in_every_terminal(
-    serve: Serve, controller: ScriptedController, terminal: str
-) -> None:
-    nodes = [node("n" * 63), node("m" * 63)]
-    for each in nodes:
-        each.actual_state.reported_version = "v" * 60
-    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
-    seen = await asyncio.to_thread(
-        on_terminal,
-        "get",
-        "nodes",
-        "--server",
-        await serve(controller),
-        TERM=terminal,
-        COLUMNS="40",
-    )
-    assert b"n" * 63 in seen
-    assert b"v" * 60 in seen
 
 
 async def test_forced_colours_do_not_reach_a_pipe(

@@ -2,31 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.files import TrustFiles
-from tests.unit.cli.scripted import Ran, ctl
-
-PASSPHRASE = "correct horse battery"
-
-
-@pytest.fixture
-def at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "secret").write_text(PASSPHRASE + "\n")
-    return tmp_path
-
-
-async def pki(*arguments: str) -> Ran:
-    ran = await ctl("pki", *arguments)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    return ran
+from tests.unit.cli.pki_steps import at as at
+from tests.unit.cli.pki_steps import pki
+from tests.unit.cli.scripted import ctl
 
 
 async def ceremony() -> None:
@@ -54,19 +39,6 @@ async def test_from_the_root_to_a_controller(at: Path) -> None:
     name = "region-a.global.fleet.example"
     assert leaf["serves"] == [name, f"_nodes.{name}", "127.0.0.1"]
     assert "valid now" in ran.err
-
-
-@pytest.mark.usefixtures("outside")
-async def test_the_root_is_encrypted_and_its_fingerprint_is_printed(at: Path) -> None:
-    ran = await pki(
-        "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root"
-    )
-    assert b"ENCRYPTED" in (at / "root" / "ca-key.pem").read_bytes()
-    assert (at / "root" / "ca-key.pem").stat().st_mode & 0o777 == 0o600
-    command = ["openssl", "x509", "-in", "root/roots.pem", "-noout", "-fingerprint", "-sha256"]
-    told = await asyncio.to_thread(subprocess.check_output, command, text=True)
-    digits = told.strip().partition("=")[2].replace(":", "").lower()
-    assert digits in ran.out.replace(" ", "")
 
 
 async def test_a_key_need_not_travel(at: Path) -> None:

@@ -27,8 +27,6 @@ from souverix.trust.renewal import sign
 from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, revocation_pb2
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
@@ -128,8 +126,13 @@ async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> No
     call = enrollment_pb2.RenewUserCertificateRequest(
         request=request, signature=sign(key, b"", request)
     )
-    with Client(alice.context) as client, pytest.raises(Refused) as refused:
-        await asyncio.to_thread(client.call, call)
+
+    def send() -> None:
+        with Client(alice.context) as client:
+            client.call(call)
+
+    with pytest.raises(Refused) as refused:
+        await asyncio.to_thread(send)
     assert refused.value.reason == "RENEWAL_PROOF_WRONG"
 
 

@@ -13,7 +13,6 @@ from souverix.client import AsyncClient, Client, Context, Refused, WaitedTooLong
 from souverix.v1 import command_pb2, node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
-from tools.lab.tcp_proxy import TcpProxy
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "use-the-python-client.md"
 UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
@@ -35,31 +34,6 @@ async def test_a_write_is_repeated_with_one_request_id_and_two_writes_have_two(
     )
     assert first == repeated != second
     assert request == policy_pb2.CreatePolicyRequest(policy_id="p1")
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_far_controller_is_reached_at_the_first_try(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
-    port = int((await serve(controller)).rpartition(":")[2])
-    async with TcpProxy("127.0.0.1", port) as link:
-        link.delay(round_trip_s=0.6)
-        async with AsyncClient(Context(server=link.endpoint, retry_for_s=0)) as client:
-            assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_silent_address_leaves_time_for_the_next_one(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
-    address = await serve(controller)
-    async with TcpProxy("127.0.0.1", int(address.rpartition(":")[2])) as silent:
-        silent.swallow_replies()
-        context = Context(server=f"{silent.endpoint},{address}", timeout_s=3)
-        async with AsyncClient(context) as client:
-            assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
 
 
 async def test_a_refusal_says_what_the_controller_said(
@@ -169,18 +143,6 @@ async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out
         with pytest.raises(Refused) as refused:
             await client.call(node_pb2.ListNodesRequest())
     assert refused.value.violations == ["domain: too long"]
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_reply_that_keeps_arriving_may_take_longer_than_the_time_limit(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    large = node_pb2.GetNodeResponse(node=node_pb2.Node(id="n" * 100_000))
-    controller.on(node_pb2.GetNodeRequest, large)
-    async with TcpProxy("127.0.0.1", int((await serve(controller)).rpartition(":")[2])) as link:
-        link.slow(50_000)
-        async with AsyncClient(Context(server=link.endpoint, timeout_s=1)) as client:
-            assert await client.call(node_pb2.GetNodeRequest(name="nodes/n1")) == large
 
 
 async def test_a_write_goes_to_the_master_that_a_standby_names(

@@ -6,8 +6,6 @@ import builtins
 import io
 import os
 import re
-import subprocess
-import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -103,8 +101,3 @@ def test_no_form_speaks_of_the_command_line() -> None:
     for action in FORMS.values():
         for text in (action.description, *(f"{each.label} {each.hint}" for each in action.fields)):
             assert not re.search("--|`|souverixctl|stdin|Repeatable|exit code", text)
-
-
-def test_the_console_starts_without_the_commands(outside: None) -> None:
-    code = "import sys, souverix.console.routes; sys.exit('souverix.cli.verbs' in sys.modules)"
-    subprocess.run([sys.executable, "-c", code], check=True)

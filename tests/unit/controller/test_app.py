@@ -3,63 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-import grpc
 import pytest
-from click.testing import CliRunner
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from controller.app import running
-from controller.auth.methods import CONTRACT
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.supply.sboms.index import LiveSboms
-from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import MasterTask
 from souverix.trust.transient_errors import is_transient
-from souverix.v1 import node_pb2
-from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
+from tests.unit.controller.root_files import edit, genesis_that_is_none
+from tests.unit.controller.root_files import laid_out as laid_out
 from tools.benchmarks.client import create_nodes, node_ids
-from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan, Setup
-from tools.lab.waiting import DEADLINE_S, until, wait_until
-
-ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
-
-
-@pytest.fixture
-def laid_out(tmp_path: Path) -> Iterator[LocalFederation]:
-    """The files of a root's controller, nothing started."""
-    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
-        yield federation
-
-
-def start(
-    start_process: ProcessStarter, federation: LocalFederation, domain: str = "global"
-) -> RunningProcess:
-    command = [sys.executable, "-m", "controller.main", "run", "--config"]
-    root = Path(__file__).resolve().parents[3]
-    path = federation.config_path(domain)
-    return start_process(f"{domain}-controller", [*command, path], cwd=root)
-
-
-def edit(federation: LocalFederation, old: str, new: str) -> None:
-    path = federation.config_path("global")
-    text = path.read_text()
-    assert old in text
-    path.write_text(text.replace(old, new))
+from tools.lab.waiting import DEADLINE_S, until
 
 
 async def live(federation: LocalFederation, *master_tasks: MasterTask) -> None:
@@ -112,11 +74,6 @@ def genesis_of_another_domain(federation: LocalFederation) -> str:
     return "universe"
 
 
-def genesis_that_is_none(federation: LocalFederation) -> str:
-    (federation.directory / "genesis.bin").write_bytes(b"\xff\xff")
-    return "holds no genesis"
-
-
 def data_dir_that_is_a_file(federation: LocalFederation) -> str:
     federation.data_dir("global").write_text("in the way")
     return "controller.data_dir"
@@ -127,7 +84,6 @@ def open_address(federation: LocalFederation) -> str:
     return "loopback"
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize(
     "spoil",
     [
@@ -154,104 +110,9 @@ async def test_a_wrong_configuration_is_refused_with_the_place(
     assert is_transient(refused.value) == (spoil in (missing_signing_key, missing_genesis))
 
 
-def test_a_wrong_configuration_ends_the_process_with_its_exit_code(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    genesis_that_is_none(laid_out)
-    process = start(start_process, laid_out)
-    assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_CONFIG
-    assert "souverix-controller: trust.genesis" in process.log()
-    assert "Traceback" not in process.log()
-
-
-def test_a_port_in_use_ends_the_process_with_the_address(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    host, _, port = laid_out.address("global").rpartition(":")
-    with socket.socket() as other:
-        other.bind((host, int(port)))
-        other.listen()
-        process = start(start_process, laid_out)
-        assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_NOT_NOW
-    assert f"listen.address {host}:{port} cannot be bound" in process.log()
-    assert "Traceback" not in process.log()
-
-
-def test_a_log_that_cannot_be_read_ends_the_process_with_a_message(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    directory = laid_out.data_dir("global")
-    directory.mkdir()
-    (directory / "log.sqlite").write_bytes(b"no database at all, " * 500)
-    process = start(start_process, laid_out)
-    assert process.wait_for_exit(within_s=DEADLINE_S) == 1
-    assert "souverix-controller: the event log: " in process.log()
-
-
-# What is served.
-
-
-def test_every_service_is_served_and_told_of_by_reflection_and_health(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    process = start(start_process, laid_out)
-    process.wait_for_log('"serving"')
-    with grpc.insecure_channel(laid_out.address("global")) as channel:
-        asked = reflection_pb2.ServerReflectionRequest(list_services="")
-        reflection: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
-        reflected = reflection.ServerReflectionInfo(iter([asked]), timeout=DEADLINE_S)
-        told = [each.name for each in next(reflected).list_services_response.service]
-        ours = [name for name in told if name.startswith("souverix.")]
-        assert set(ours) == {
-            service.full_name
-            for file in CONTRACT
-            for service in file.DESCRIPTOR.services_by_name.values()
-            if service.name != "JoinService"
-        }
-        health: Any = health_pb2_grpc.HealthStub(channel)
-        for name in ours:
-            asked_of = health_pb2.HealthCheckRequest(service=name)
-            reply = health.Check(asked_of, timeout=DEADLINE_S)
-            assert reply.status == health_pb2.HealthCheckResponse.SERVING
-        unknown: Callable[..., bytes] = channel.unary_unary(f"/{ours[0]}/NoSuchMethod")
-        with pytest.raises(grpc.RpcError) as refused:
-            unknown(b"", timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
-
-
-def test_the_health_of_a_replica_is_an_exit_code(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    arguments = ["health", "--config", str(laid_out.config_path("global"))]
-    process = start(start_process, laid_out)
-    serves = CliRunner().invoke(main, [*arguments, "--wait", str(READY_WITHIN_S)])
-    assert (serves.exit_code, serves.stdout) == (0, "it serves\n")
-    process.stop()
-    silent = CliRunner().invoke(main, arguments)
-    assert silent.exit_code == 1
-    assert silent.stdout.startswith(f"no answer at {laid_out.address('global')}: ")
-    assert silent.stdout.count("\n") == 1
-
-
-def test_a_replica_without_its_log_lives_but_does_not_serve(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    health = f"127.0.0.1:{free_port()}"
-    edit(laid_out, "[listen]", f'[listen]\nhealth_address = "{health}"')
-    edit(laid_out, 'kind = "sqlite"', f'endpoints = ["127.0.0.1:{free_port()}"]')  # nobody listens
-    process = start(start_process, laid_out)
-    process.wait_for_port(int(health.rpartition(":")[2]))
-    arguments = ["health", "--config", str(laid_out.config_path("global"))]
-    lives = CliRunner().invoke(main, [*arguments, "--liveness"])
-    assert (lives.exit_code, lives.stdout) == (0, "it runs\n")
-    serves = CliRunner().invoke(main, arguments)
-    assert (serves.exit_code, serves.stdout) == (75, "it runs, but cannot read its log now\n")
-
-
 # Stopping.
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalFederation) -> None:
     before = asyncio.all_tasks()
     async with running(load_config(laid_out.config_path("global"))):
@@ -261,7 +122,6 @@ async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalF
     assert not left
 
 
-@pytest.mark.usefixtures("outside")
 async def test_master_tasks_end_although_a_slow_stop_is_cancelled_again(
     laid_out: LocalFederation,
 ) -> None:
@@ -283,7 +143,6 @@ async def test_master_tasks_end_although_a_slow_stop_is_cancelled_again(
     assert master_tasks[0] not in asyncio.all_tasks()
 
 
-@pytest.mark.usefixtures("outside")
 async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) -> None:
     async def failing(_: object) -> None:
         raise RuntimeError("a master task failed")
@@ -292,118 +151,9 @@ async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) ->
         await live(laid_out, failing)
 
 
-def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
-    tmp_path: Path, start_process: ProcessStarter
-) -> None:
-    plans = [ROOT, DomainPlan("zone", "global", log="sqlite")]
-    with LocalFederation(tmp_path / "files", plans, setup=Setup.PLAINTEXT) as federation:
-        top = start(start_process, federation)
-        federation.start_controller("zone")
-        federation.wait_for_authority("zone")
-        federation.start_simulated_agents("global", 5)
-        with Clients(federation.address("global")) as clients:
-
-            def live_nodes() -> int:
-                request = node_pb2.ListNodesRequest(domain="global")
-                return len(clients.stub.ListNodes(request, timeout=DEADLINE_S).nodes)
-
-            wait_until(lambda: live_nodes() == 5, "the agents' links")
-            watches = [
-                clients.stub.WatchNodes(node_pb2.WatchNodesRequest(domain="global"))
-                for _ in range(5)
-            ]
-            for watch in watches:
-                next(watch)
-            assert top.stop() == 0
-            for watch in watches:
-                with suppress(grpc.RpcError):
-                    for _ in watch:
-                        pass
-        assert "Traceback" not in top.log()
-        assert "was destroyed" not in top.log()
-
-
-def test_what_was_acknowledged_before_a_stop_under_load_is_there_after_it(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
-    process = start(start_process, laid_out)
-    acknowledged: list[str] = []
-    go_on = threading.Event()
-    go_on.set()
-
-    def write(writer: int) -> None:
-        with Clients(laid_out.address("global")) as clients, suppress(grpc.RpcError):
-            for number in range(10_000):
-                if not go_on.is_set():
-                    return
-                clients.create_policy("global", f"p-{writer}-{number}", "v1")
-                acknowledged.append(f"p-{writer}-{number}")
-
-    process.wait_for_log('"serving"')
-    with Clients(laid_out.address("global")) as clients:
-
-        def has_begun() -> bool:
-            with suppress(grpc.RpcError):
-                clients.create_policy("global", "first", "v1")
-                return True
-            return False
-
-        process.wait_until(has_begun, "a first write")
-    writers = [threading.Thread(target=write, args=(n,)) for n in range(4)]
-    for writer in writers:
-        writer.start()
-    try:
-        process.wait_until(lambda: len(acknowledged) > 200, "load")
-        assert process.stop() == 0
-    finally:
-        go_on.clear()
-        for writer in writers:
-            writer.join(DEADLINE_S)
-    assert "Traceback" not in process.log()
-
-    again = start(start_process, laid_out)
-    again.wait_for_log('"serving"')
-    with Clients(laid_out.address("global")) as clients:
-        found: set[str] = set()
-        token = ""
-        while True:
-            page = clients.list_policies("global", token)
-            found |= {policy.id for policy in page.policies}
-            token = page.next_page_token
-            if not token:
-                break
-    assert set(acknowledged) <= found
-
-
-# Logs of other kinds.
-
-
-def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
-    laid_out: LocalFederation, start_process: ProcessStarter, etcd_binary: Path
-) -> None:
-    edit(laid_out, 'kind = "sqlite"', f'kind = "etcd"\netcd_binary = "{etcd_binary}"')
-    process = start(start_process, laid_out)
-    process.wait_for_log("started embedded etcd")
-    process.wait_for_log('"serving"')
-    with Clients(laid_out.address("global")) as clients:
-        wait_until(
-            lambda: laid_out.status("global") is not None and laid_out.status("global").leader,  # type: ignore[union-attr]
-            "the mastership",
-        )
-        clients.create_policy("global", "p", "v1")
-        status = laid_out.status("global")
-        assert status is not None
-        assert status.log_kind == "etcd"
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-    assert children
-    assert process.stop() == 0
-    wait_until(lambda: not any(Path(f"/proc/{c}").exists() for c in children), "the end of etcd")
-
-
 # Memory.
 
 
-@pytest.mark.usefixtures("outside")
 async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
     laid_out: LocalFederation,
 ) -> None:

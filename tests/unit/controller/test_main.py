@@ -1,8 +1,6 @@
 from __future__ import annotations
 
 import stat
-import subprocess
-import sys
 from pathlib import Path
 
 import click
@@ -50,7 +48,7 @@ def made(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_new_federation_is_made_as_the_help_says(made: Path, outside: None) -> None:
+def test_a_new_federation_is_made_as_the_help_says(made: Path) -> None:
     checked = invoke("check", "--config", made / "global.toml")
     assert checked.exit_code == 0
     assert "controller global-control of domain global" in checked.output
@@ -129,27 +127,6 @@ def test_an_unknown_log_level_is_refused_with_the_known_ones(made: Path) -> None
     result = invoke("run", "--config", made / "global.toml", "--log-level", "loud")
     assert result.exit_code == 2
     assert "warning" in result.output
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize(
-    ("module", "needless"),
-    [
-        ("controller.main", {"controller.app", "controller.features.backup", "numpy"}),
-        # Only some configurations need them.
-        ("controller.app", {"httpx", "obstore", "opentelemetry", "prometheus_client"}),
-    ],
-)
-def test_libraries_are_loaded_when_they_are_used(module: str, needless: set[str]) -> None:
-    loaded = subprocess.run(
-        [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert module in loaded.stdout.split()
-    assert not needless & set(loaded.stdout.split())
 
 
 def test_summaries_in_the_list_are_those_of_the_commands() -> None:

@@ -98,7 +98,7 @@ def fill(message: Any, odd: Odd) -> Any:
 
 
 @pytest.fixture
-async def served(outside: None, tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
+async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         address = federation.address("global")
         async with (

@@ -27,7 +27,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 @pytest.fixture
-async def operated(outside: None, tmp_path: Path) -> AsyncIterator[Operated]:
+async def operated(tmp_path: Path) -> AsyncIterator[Operated]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         path = federation.config_path("global")
         path.write_text(f'{path.read_text()}\n[access]\nmode = "enforce"\nadmins = ["{ADMIN}"]\n')

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from click.testing import CliRunner
 
 from souverix.fleetsim.main import main
@@ -13,7 +12,6 @@ from tests.unit.node.scripted_controller import ScriptedController, serving
 from tools.lab.waiting import until
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_simulated_fleet_has_a_stream_for_each_node(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         async with program(

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
-import shutil
-import subprocess
 import tarfile
 import threading
 import tracemalloc
@@ -33,47 +30,17 @@ from souverix.formats.backup.layout import (
     file_name,
 )
 from souverix.formats.backup.reader import BackupReader
-from souverix.formats.backup.writer import BackupWriter
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import EncryptionKey
-from souverix.v1.backup_pb2 import Backup
-
-BLOB = b"blob" * 100
-MEMBERS = {
-    "files/configuration": b"[controller]",
-    "log/0-1.segment": bytes(range(256)) * 8192,
-    f"blobs/{hashlib.sha256(BLOB).hexdigest()}": BLOB,
-    "files/empty": b"",
-}
-KEY, SECOND_KEY = EncryptionKey.generate(), EncryptionKey.generate()
-
-
-def written(format_version: int = FORMAT_VERSION) -> bytes:
-    manifest = Backup(
-        controller="region-a-control", replica="r1", commits=7, format_version=format_version
-    )
-    manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
-    writer = BackupWriter(manifest)
-    data = writer.begin()
-    for name, content in MEMBERS.items():
-        data += writer.begin_member(name, len(content))
-        for at in range(0, max(1, len(content)), 100_000):
-            data += writer.put(content[at : at + 100_000])
-    return data + writer.finish()
-
-
-def encrypted(data: bytes, *keys: EncryptionKey) -> bytes:
-    with closing(encryptor(key.public_key().public_bytes_raw() for key in keys)) as stream:
-        return stream.update(data[:1000]) + stream.update(data[1000:]) + stream.update(b"")
-
-
-PLAIN = written()
-ENCRYPTED = encrypted(PLAIN, KEY, SECOND_KEY)
-
-
-def read(data: bytes, key: EncryptionKey | None = None) -> dict[str, bytes]:
-    reader = BackupReader(io.BytesIO(data), key)
-    return {member.name: member.content(1 << 30) for member in reader.members()}
+from tests.unit.formats.sample_backups import (
+    ENCRYPTED,
+    KEY,
+    MEMBERS,
+    PLAIN,
+    SECOND_KEY,
+    read,
+    written,
+)
 
 
 def test_a_backup_is_read_as_it_was_written() -> None:
@@ -90,13 +57,6 @@ def test_members_that_nobody_reads_are_verified_too() -> None:
             pass
 
 
-@pytest.mark.usefixtures("outside")
-def test_other_programs_can_open_and_check_a_plain_backup(tmp_path: Path) -> None:
-    subprocess.run(["tar", "--extract", "--directory", tmp_path], input=PLAIN, check=True)
-    assert (tmp_path / "files/configuration").read_bytes() == b"[controller]"
-    subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=tmp_path, check=True)
-
-
 def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
     assert b"region-a-control" not in ENCRYPTED
     assert read(ENCRYPTED, KEY) == MEMBERS
@@ -106,22 +66,6 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
     with pytest.raises(BackupRefused, match="does not open the backup"):
         read(ENCRYPTED, EncryptionKey.generate())
     assert "age" not in [thread.name for thread in threading.enumerate()]
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.skipif(shutil.which("age") is None, reason="needs the program age")
-def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path) -> None:
-    def run(*command: str | Path, data: bytes = b"") -> bytes:
-        return subprocess.run(command, input=data, check=True, capture_output=True).stdout
-
-    (tmp_path / "ours").write_bytes(key_file(KEY))
-    assert run("age", "--decrypt", "--identity", tmp_path / "ours", data=ENCRYPTED) == PLAIN
-
-    run("age-keygen", "--output", tmp_path / "theirs")
-    key = read_key((tmp_path / "theirs").read_bytes())
-    recipient = run("age-keygen", "-y", tmp_path / "theirs").decode().strip()
-    assert parse_recipient(recipient) == key.public_key().public_bytes_raw()
-    assert read(run("age", "--recipient", recipient, data=PLAIN), key) == MEMBERS
 
 
 @given(st.binary(min_size=32, max_size=32))

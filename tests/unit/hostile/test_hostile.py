@@ -29,7 +29,6 @@ QUICK = {
 }
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize(("name", "count"), QUICK.items())
 def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> None:
     with KINDS[name].target(tmp_path) as target:
@@ -49,7 +48,6 @@ def test_a_signature_that_is_not_checked_is_noticed(
         attack("envelope", target, SEED, 100)
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize(
     ("kind", "unchecked", "instead"),
     [

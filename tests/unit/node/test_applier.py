@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from souverix.fleetsim.host import SyntheticHost
 from souverix.formats.oci import Image
-from souverix.node.clock import first_set
 from souverix.node.errors import UpdateFailed
-from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.records import Measured, Record, Target, Update, write_record
 from souverix.node.updates.states import State
 from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
-from souverix.node.work.components import Components
 from souverix.node.work.payloads import fetch
-from souverix.node.work.reporter import Reporter
-from souverix.node.work.supervision import supervise_updater
 from souverix.payloads.errors import (
     NoRoom,
     PayloadAbsent,
@@ -38,62 +27,9 @@ from souverix.payloads.files import Piece, Pieces
 from souverix.trust.secret_values import id_of
 from souverix.v1 import command_pb2, node_pb2
 from tests.images import Blobs
-from tests.unit.node.made_up import NODE, SetClock, database
-from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
+from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
+from tests.unit.node.updates.delivered import store_archive
 from tools.lab.waiting import until
-
-SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
-
-
-class Node:
-    """A node to which one of two contents never arrives."""
-
-    def __init__(self, path: Path, *others: str) -> None:
-        store = database(path)
-        identity = Identity(store, NODE)
-        self.components = Components(
-            path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files")), "gateway"
-        )
-        self.backlog = Backlog(store, identity)
-        reporter = Reporter(
-            SyntheticHost(NODE, 1),
-            identity,
-            self.backlog,
-            ConfigurationStore(path / "config", store, NODE),
-            software_version="",
-            clock=SetClock().clock(),
-            chance=lambda: 0.5,
-            on_append=lambda: None,
-            components=self.components,
-            max_report_age_s=3600.0,
-        )
-        self.applier = Applier(reporter, self.components, self._fetch, lambda: self.is_linked)
-        self.is_linked = True
-        self.error: PayloadError | None = None
-        self.fails_after_s = 0.0
-        self.asked: list[str] = []
-
-    async def _fetch(self, digest: str, directory: Path) -> None:
-        self.asked.append(digest)
-        if self.error:
-            await first_set(asyncio.Event(), timeout_s=self.fails_after_s)
-            raise self.error
-        if digest == SLOW:
-            await asyncio.Event().wait()
-
-    @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        stop = asyncio.Event()
-        work = asyncio.create_task(self.applier.run(stop))
-        try:
-            yield
-        finally:
-            stop.set()
-            await work
-
-
-def wanted(version: str, digest: str) -> command_pb2.ApplyConfig:
-    return command_pb2.ApplyConfig(target_version=version, payload_digest=digest)
 
 
 async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: Path) -> None:
@@ -303,48 +239,6 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
     async with node.running():
         await until(lambda: node.components.target("gateway").config)
     assert not node.components.target("gateway").version
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_takes_it_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.05)
-    node, settings = Node(tmp_path, "modem"), tmp_path / "node.toml"
-    for name in node.components.names:
-        install_by_hand(tmp_path / name)
-        variables = {"DIRECTORY": str(tmp_path / name), **ENVIRONMENT}
-        with settings.open("a") as file:
-            file.write(f"[components.{name}]\nupdater = 'files'\nhealthy_s = 0.1\n")
-            file.write(f"inspect_interval_s = 0.5\n[components.{name}.environment]\n")
-            file.writelines(f"{key} = {json.dumps(text)}\n" for key, text in variables.items())
-    request = wanted("2", store_archive(node.components.payloads("gateway"), "new"))
-    modem = request.components["modem"]
-    modem.target_version = "2"
-    modem.payload_digest = store_archive(node.components.payloads("modem"), "new")
-    request.terms.attempt, request.terms.soak_time.seconds = "a", 600
-    request.terms.components.extend(["modem", "absent", ""])
-
-    def reported() -> set[tuple[int, str]]:
-        node.components.describe(state := node_pb2.ActualState())
-        return {(each.state, each.attempt) for part in state.components for each in part.updates}
-
-    stop = asyncio.Event()
-    process = asyncio.create_task(supervise_updater(settings, tmp_path, stop))
-    try:
-        await node.applier.apply(request, "1")
-        await node.applier.restart("gateway", "2")
-        assert reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")}
-        assert not node.components.is_updating()
-        (tmp_path / "modem/current/bad").touch()
-        await until(lambda: reported() == {(node_pb2.UPDATE_STATE_ROLLED_BACK, "a")})
-        with pytest.raises(UpdateFailed, match="gateway: ROLLED_BACK: modem failed"):
-            await node.applier.apply(request, "3")
-    finally:
-        stop.set()
-        await process
-    restarts = (tmp_path / "restarts").read_text().splitlines()
-    assert restarts == ["modem 2", "gateway 2", "gateway 2", "gateway 1", "modem 1"]
 
 
 def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) -> None:

@@ -105,7 +105,6 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
     assert relay.check_agent(Shown(None), "n1") == "no certificate was shown"
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_renewal_counts_once_the_other_side_takes_it(
     certificate_tree: CertificateTree,
     files: TrustFiles,
@@ -131,7 +130,6 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     await server.stop(0)
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
     certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,11 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 import tarfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -15,103 +11,20 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
-from souverix.fleetsim.host import SyntheticHost
 from souverix.node.errors import CommandRefused, DiskUnwritable, StateUnavailable
-from souverix.node.settings import DecommissioningSettings
-from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES, ConfigurationStore
-from souverix.node.storage.identity import Identity
-from souverix.node.storage.ledger import MAX_OPEN, Ledger
+from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES
+from souverix.node.storage.ledger import MAX_OPEN
 from souverix.node.work import commands as commands_module
-from souverix.node.work.actions import MAX_PING_BYTES, Workers
-from souverix.node.work.applier import Applier
+from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
-from souverix.node.work.commands import Commands
-from souverix.node.work.components import Components
-from souverix.node.work.decommissioning import DecommissionHooks
-from souverix.node.work.payloads import fetch
-from souverix.node.work.reporter import Reporter
-from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts
-from souverix.payloads.download import download
-from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.clock import Clock
-from tests.unit.node.made_up import NODE, NOW_US, SetClock, command, database
+from tests.unit.node.command_desk import Desk
+from tests.unit.node.command_desk import desk as desk
+from tests.unit.node.made_up import NOW_US, command
 from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
-
-
-class Desk:
-    """Commands with all they need, and the ids of those that finished."""
-
-    def __init__(self, path: Path) -> None:
-        store = database(path)
-        identity = Identity(store, NODE)
-        clock = SetClock().clock()
-        configuration = ConfigurationStore(path / "config", store, NODE)
-        components = Components(path, {}, "")
-        self.backlog = Backlog(store, identity)
-        self.log = path / "gateway.log"
-        logs = CollectedLogs([str(self.log)], path)
-        self.script = path / "script"
-        scripts = Scripts({"clean": str(self.script)}, path)
-        reporter = Reporter(
-            SyntheticHost(NODE, 1),
-            identity,
-            self.backlog,
-            configuration,
-            software_version="",
-            clock=clock,
-            chance=lambda: 0.5,
-            on_append=lambda: None,
-            components=components,
-            max_report_age_s=3600.0,
-            collected_logs=logs.kept,
-        )
-        applier = Applier(
-            reporter,
-            components,
-            partial(fetch, source=partial(download, (), lambda: None)),
-            lambda: True,
-        )
-        self.finished: list[str] = []
-        self.ledger = Ledger(store, NODE)
-        programs = DecommissionHooks(DecommissioningSettings(), path, NODE)
-        self.restarts = 0
-        workers = Workers(applier, programs, scripts, logs, self.restart)
-        self.commands = Commands(self.ledger, workers, self.finished.append)
-
-    def restart(self) -> None:
-        self.restarts += 1
-
-    def reported(self) -> node_pb2.ActualState:
-        """The newest report of the actual state."""
-        reports = [self.backlog.next_after(number) for number in range(self.backlog.waiting)]
-        states = [each.actual_state for each in reports if each and each.HasField("actual_state")]
-        return states[-1]
-
-    @asynccontextmanager
-    async def working(self) -> AsyncIterator[None]:
-        stop = asyncio.Event()
-        work = asyncio.create_task(self.commands.run(stop))
-        try:
-            yield
-        finally:
-            stop.set()
-            await work
-
-    async def result_of(self, frame: nodelink_pb2.CommandFrame) -> nodelink_pb2.CommandResult:
-        async with self.working():
-            self.commands.receive(frame)
-            await until(lambda: frame.command_id in self.finished)
-        result = self.ledger.result(frame.command_id)
-        assert result is not None
-        return result
-
-
-@pytest.fixture
-def desk(tmp_path: Path) -> Desk:
-    return Desk(tmp_path)
 
 
 def apply(document: dict[str, Any] | None, name: str = "") -> nodelink_pb2.CommandFrame:
@@ -288,29 +201,6 @@ async def test_a_step_without_a_program_is_rejected(desk: Desk) -> None:
     assert "do it by hand" in result.error_message
 
 
-@pytest.mark.usefixtures("outside")
-async def test_an_allowed_script_runs_once_and_its_output_is_the_answer(desk: Desk) -> None:
-    desk.script.write_text('#!/bin/sh\necho run >>runs\nseq 9999\necho "cleaned by $1"\n')
-    desk.script.chmod(0o700)
-    frame = command("c", run_script=command_pb2.RunScript(script="clean"))
-    result = await desk.result_of(frame)
-    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
-    output = str(result.output["output"])
-    assert output.endswith("9999\ncleaned by clean")
-    assert len(output) <= MAX_OUTPUT_BYTES
-    assert await desk.result_of(frame) == result
-    assert (desk.script.parent / "scripts" / "runs").read_text() == "run\n"
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_failed_script_says_why(desk: Desk) -> None:
-    desk.script.write_text("#!/bin/sh\necho the disk is gone\nexit 3\n")
-    desk.script.chmod(0o700)
-    result = await desk.result_of(command("c", run_script=command_pb2.RunScript(script="clean")))
-    assert result.state == command_pb2.DELIVERY_STATE_FAILED
-    assert result.error_message == "clean failed: the disk is gone"
-
-
 async def test_a_script_that_the_owner_has_not_allowed_is_rejected(desk: Desk) -> None:
     script = command_pb2.RunScript(script="/bin/rm")
     result = await desk.result_of(command("c", run_script=script))
@@ -331,24 +221,6 @@ async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -
         [entry] = tar.getmembers()
         assert entry.name == str(desk.log).lstrip("/")
         assert entry.size == MAX_LOG_BYTES
-
-
-@pytest.mark.usefixtures("outside")
-def test_logs_come_from_the_journal_too_and_say_why_they_are_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    journalctl = tmp_path / "journalctl"
-    journalctl.write_text('#!/bin/sh\necho "journal of $2"\n')
-    journalctl.chmod(0o700)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    logs = CollectedLogs(["gateway.service", "/nowhere/log"], tmp_path)
-    archive = b"".join(logs.collect().chunks.values())
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        found = {entry.name: tar.extractfile(entry) for entry in tar}
-        assert {name: file.read() for name, file in found.items() if file} == {
-            "gateway.service": b"journal of gateway.service\n",
-            "nowhere/log": b"/nowhere/log cannot be read: No such file or directory\n",
-        }
 
 
 async def test_a_node_without_named_logs_rejects_their_collection(tmp_path: Path) -> None:

@@ -47,7 +47,6 @@ def test_somebody_must_vouch_for_the_root(
         pinned_roots(tmp_path, "", tmp_path / "none.pem")
 
 
-@pytest.mark.usefixtures("outside")
 async def test_the_key_is_kept_while_nobody_answers(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
@@ -100,7 +99,6 @@ class Wiping(join_pb2_grpc.JoinServiceServicer):
         return join_pb2.GetWipeOrderResponse(order="wipe")
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize("server", ["controller", "relay", "namesake"])
 async def test_only_the_own_controller_can_order_a_wipe(
     certificate_tree: CertificateTree, server: str

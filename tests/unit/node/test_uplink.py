@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from souverix.node.link import uplink
-from souverix.node.link.uplink import Loss, Segments, Uplink, connections_to
+from souverix.node.link.uplink import Loss, Segments, Uplink
 from souverix.payloads.files import Piece, Pieces
 from tests.unit.node.made_up import settings
 
@@ -29,30 +27,6 @@ def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
     ]:
         loss.update(connections)
         assert loss.percent == percent
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize(
-    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
-)
-def test_connections_to_a_controller_are_found_and_no_others(
-    family: socket.AddressFamily, host: str
-) -> None:
-    with (
-        socket.create_server((host, 0), family=family) as controller,
-        socket.create_server((host, 0), family=family) as other,
-        socket.create_connection(controller.getsockname()[:2]) as link,
-        socket.create_connection(other.getsockname()[:2]),
-        controller.accept()[0] as accepted,
-    ):
-        for _ in range(5):
-            link.sendall(b"heartbeat")
-            accepted.recv(100)
-        files = os.listdir("/proc/self/fd")
-        [(names, counted)] = connections_to([f"controller:{controller.getsockname()[1]}"]).items()
-        assert os.listdir("/proc/self/fd") == files
-        assert names == (link.getsockname(), link.getpeername())
-        assert counted == Segments(5, 0)
 
 
 async def test_payloads_are_fetched_first_where_the_controller_has_answered(

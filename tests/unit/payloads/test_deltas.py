@@ -26,8 +26,6 @@ from souverix.v1.payload_pb2 import Delta
 from tests.tar_releases import release, tar_of
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 OLD, NEW, NEXT = map(release, (1, 2, 3))
 OLD_DIGEST, NEW_DIGEST, NEXT_DIGEST = map(sha256_digest, (OLD, NEW, NEXT))
 MAX_DELTA_BYTES = 10_000

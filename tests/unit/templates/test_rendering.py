@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from typing import Any
 
 import pytest
 
 from souverix.settings.config_files import ALL_LABELS
 from souverix.templates.language import answer
-from souverix.templates.rendering import TemplateError, check, render
-
-VALUES = {
-    "port": 6379.0,
-    "ratio": 0.5,
-    "on": True,
-    "keys": 3.0,
-    "password": "a&b<c",
-    "two": "a\nb",
-    "hosts": {"x\ny": 1},
-}
+from tests.unit.templates.sample_values import VALUES
 
 
 def filled(source: str) -> dict[str, Any]:
@@ -80,51 +68,3 @@ def test_a_fault_is_named_without_any_value(source: str, cause: str) -> None:
 )
 def test_the_labels_that_matter_are_named(source: str, names: list[str]) -> None:
     assert filled(source)["labels"] == names
-
-
-@pytest.mark.usefixtures("outside")
-def test_the_child_sorts_fields_and_needs_no_further_module() -> None:
-    late = "{{ 'é &amp; \\N{BULLET}' | striptags | wordwrap(9) | pprint }} {{ 'a b' | urlencode }}"
-    rendered = render({"b": late, "a": "{{ values | join }}"}, {"z": 1, "y": 2}, {})
-    assert rendered.files == {"a": "yz", "b": "'é & •' a%20b"}
-
-
-@pytest.mark.usefixtures("outside")
-def test_a_check_needs_no_values() -> None:
-    with pytest.raises(TemplateError, match="b, line 2: "):
-        check({"a": "{{ values.port }}", "b": "\n{% if %}"})
-
-
-@pytest.mark.parametrize(
-    ("source", "cause"),
-    [
-        ("{{ ('x' * values.port * 100000) | length }}", "line 1: it needs too much memory"),
-        (
-            "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
-            "processor time",
-        ),
-    ],
-)
-@pytest.mark.usefixtures("outside")
-def test_time_and_memory_are_limited(source: str, cause: str) -> None:
-    with pytest.raises(TemplateError, match=cause):
-        render({"a": source}, VALUES, {})
-
-
-@pytest.mark.usefixtures("outside")
-def test_the_child_is_not_root_and_gets_no_file_socket_or_process() -> None:
-    program = """
-import os, socket, sys
-import souverix.templates.rendering
-assert not {"asyncio", "google.protobuf", "jinja2"} & sys.modules.keys()
-from souverix.templates.sandbox import confine
-confine()
-assert 0 not in os.getresuid()
-for attempt in (lambda: open("/etc/passwd"), socket.socket, os.fork):
-    try:
-        attempt()
-    except OSError:
-        continue
-    sys.exit(repr(attempt))
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-import shutil
 import struct
-import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -29,17 +27,14 @@ from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE
 from tools.lab.boot import (
     EV_IPL,
     KERNEL,
-    LOADERS,
     Event,
     boot_events,
     efi_image,
     event,
     log_of,
-    main,
     secure_boot_event,
     started,
 )
-from tools.lab.swtpm import Swtpm
 
 EVENTS = boot_events()
 LOG = log_of(EVENTS)
@@ -60,24 +55,6 @@ def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
 def swapped(old: Event, *new: Event) -> list[Event]:
     index = EVENTS.index(old)
     return [*EVENTS[:index], *new, *EVENTS[index + 1 :]]
-
-
-def test_the_tpm_tpm2_eventlog_and_the_replay_agree(
-    new_tpm: Callable[..., Swtpm], tmp_path: Path
-) -> None:
-    if not shutil.which("tpm2_eventlog"):
-        pytest.skip("tpm2_eventlog is not installed")
-    swtpm = new_tpm()
-    main([str(swtpm.path), str(tmp_path)])
-    values = swtpm.tpm.read_pcrs({"sha256": QUOTED_PCRS})["sha256"]
-    command = ["tpm2_eventlog", str(tmp_path / "boot.log")]
-    printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    theirs = dict(re.findall(r"(\d+) *: 0x(\w{64})", printed.partition("\npcrs:")[2]))
-    assert {pcr: bytes.fromhex(theirs[str(pcr)]) for pcr in QUOTED_PCRS} == values
-    assert "UnicodeName: SecureBoot" in printed
-    boot = replay((tmp_path / "boot.log").read_bytes(), [values[pcr] for pcr in QUOTED_PCRS])
-    assert boot.secure_boot == SECURE_BOOT_STATE_ON
-    assert boot.programs == [efi_program(str(tmp_path / e)).digest for e in (*LOADERS, KERNEL)]
 
 
 FAULTS = {

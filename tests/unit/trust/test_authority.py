@@ -1,8 +1,6 @@
 """What certificates of ours contain; the openssl command is asked where it can judge."""
 
-import subprocess
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -20,47 +18,15 @@ from souverix.trust.authority import (
     renewal_time,
     requested_key,
 )
-from souverix.trust.certificates import dns_names_of, identity_of, to_pem, verify_chain
+from souverix.trust.certificates import dns_names_of
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
-from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.certificates import TRUST_DOMAIN, CertificateTree
 
 
 def issued(authority: Authority, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
-
-
-def openssl_verifies(
-    tmp_path: Path, tree: CertificateTree, chain: tuple[x509.Certificate, ...], *options: str
-) -> bool:
-    for name, certificates in (
-        ("root", tree.root.certificates),
-        ("leaf", chain[:1]),
-        ("between", chain[1:]),
-    ):
-        (tmp_path / name).write_bytes(to_pem(certificates))
-    command = ["openssl", "verify", "-x509_strict", "-CAfile", str(tmp_path / "root"), *options]
-    command += ["-untrusted", str(tmp_path / "between"), str(tmp_path / "leaf")]
-    return subprocess.run(command, check=False, capture_output=True).returncode == 0
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize("kind", [Kind.CONTROLLER, Kind.NODE, Kind.RELAY, Kind.USER])
-def test_a_leaf_is_good_to_us_and_to_openssl(
-    certificate_tree: CertificateTree, tmp_path: Path, kind: Kind
-) -> None:
-    zone = certificate_tree.authorities["edge-zone-a1"]
-    leaf = issued(zone, certificate_tree, kind, "somebody")
-    presented = (leaf, *zone.intermediates)
-    chain = verify_chain(presented, certificate_tree.root.certificates, certificate_tree.made_at)
-    assert str(chain.identity) == f"spiffe://{TRUST_DOMAIN}/edge-zone-a1/{kind}/somebody"
-    assert chain.path == ("global", "region-a", "edge-zone-a1")
-    assert openssl_verifies(tmp_path, certificate_tree, presented, "-purpose", "sslclient")
-    serves = kind in (Kind.CONTROLLER, Kind.RELAY)
-    assert (
-        openssl_verifies(tmp_path, certificate_tree, presented, "-purpose", "sslserver") is serves
-    )
 
 
 def test_a_controller_bears_the_name_of_its_domain_and_what_it_was_given(
@@ -153,26 +119,6 @@ def test_lives_are_bounded_by_the_authoritys_and_backdated(
         )
 
 
-@pytest.mark.usefixtures("outside")
-def test_an_authority_without_leave_to_delegate_has_none_below_it(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
-    at = certificate_tree.made_at
-    key = new_tls_key()
-    region = certificate_tree.authorities["region-a"]
-    certificate = region.issue_authority(key.public_key(), "edge-zone-a9", at, may_delegate=False)
-    zone = Authority(key, (certificate, *region.certificates))
-    leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
-    presented = (leaf, *zone.intermediates)
-    assert verify_chain(presented, certificate_tree.root.certificates, at)
-    below = authority_below(zone, "cluster-1", at)
-    presented = (issued(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
-    with pytest.raises(CertificateRefused) as refused:
-        verify_chain(presented, certificate_tree.root.certificates, at)
-    assert refused.value.reason is Reason.OUT_OF_REACH
-    assert not openssl_verifies(tmp_path, certificate_tree, presented)
-
-
 def test_no_authority_is_made_for_a_domain_that_is_above(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     for domain in ("global", "region-a", "edge-zone-a1"):
@@ -191,37 +137,6 @@ def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateT
     with pytest.raises(CertificateRefused):
         Authority.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
-
-
-@pytest.mark.usefixtures("outside")
-def test_a_request_gives_its_key_and_nothing_else(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
-    key = new_tls_key()
-    request = new_request(key)
-    assert requested_key(request) == key.public_key()
-    path = tmp_path / "request"
-    path.write_bytes(request)
-    done = subprocess.run(
-        ["openssl", "req", "-inform", "DER", "-in", path, "-verify", "-noout"],
-        check=False,
-        capture_output=True,
-    )
-    assert done.returncode == 0
-    leaf = certificate_tree.authorities["region-b"].issue(
-        requested_key(request), Kind.NODE, "n1", certificate_tree.made_at
-    )
-    assert identity_of(leaf).domain == "region-b"
-
-
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize("options", [(), ("-text",), ("-text", "-newhdr")])
-def test_a_request_made_by_openssl_is_taken(tmp_path: Path, options: tuple[str, ...]) -> None:
-    command = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=n1"
-    done = subprocess.run(
-        [*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True
-    )
-    assert requested_key(done.stdout)
 
 
 def _request_of(key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey) -> bytes:

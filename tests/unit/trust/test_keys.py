@@ -1,6 +1,3 @@
-import subprocess
-from pathlib import Path
-
 import pytest
 
 from souverix.trust.errors import KeyUnreadable
@@ -38,17 +35,6 @@ def test_a_key_in_clear_takes_no_passphrase() -> None:
     assert read_signing_key(pem)
     with pytest.raises(KeyUnreadable, match="no passphrase, and one was"):
         read_signing_key(pem, PASSPHRASE)
-
-
-@pytest.mark.usefixtures("outside")
-def test_openssl_reads_an_encrypted_key(tmp_path: Path) -> None:
-    path = tmp_path / "root.key"
-    path.write_bytes(to_pem(new_tls_key(), PASSPHRASE))
-    done = subprocess.run(
-        ["openssl", "pkey", "-in", path, "-passin", f"pass:{PASSPHRASE.decode()}", "-noout"],
-        check=False,
-    )
-    assert done.returncode == 0
 
 
 def test_one_kind_of_key_is_not_taken_for_the_other() -> None:

@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Iterator
 from dataclasses import dataclass
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from souverix.cli.commands.tunnels.call import MAX_WAITING_FRAMES, Tunnel
-from souverix.client.errors import ClientError
 from souverix.tasks import first_done
 from souverix.tunnels.endpoint import MAX_WINDOW_BYTES, Endpoint, Local
 from souverix.tunnels.frames import TunnelError
-from souverix.v1.tunnel_pb2 import ForwardPortRequest, ForwardPortResponse, TunnelFrame
+from souverix.v1.tunnel_pb2 import TunnelFrame
 
 
 @dataclass
@@ -66,23 +60,3 @@ async def test_more_than_was_granted_breaks_the_tunnel() -> None:
     with pytest.raises(TunnelError, match="more than it was granted"):
         await Endpoint(wire, Local(endless, written.put)).run()
     assert written.empty()
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_node_that_grants_all_and_takes_nothing_does_not_fill_the_callers_memory() -> None:
-    reads, has_read = 0, threading.Event()
-
-    def stream(_: object) -> Iterator[ForwardPortResponse]:
-        yield ForwardPortResponse(frame={"grant": {"total_bytes": 2**60}})
-        has_read.wait()
-
-    async def read() -> bytes:
-        nonlocal reads
-        reads += 1
-        has_read.set()
-        return b"x" if reads < 1000 else b""
-
-    client: Any = SimpleNamespace(stream=stream)
-    with pytest.raises(ClientError, match="before its last byte"):
-        await Tunnel(client, ForwardPortRequest()).run(Local(read, asyncio.Queue[bytes]().put))
-    assert 0 < reads <= MAX_WAITING_FRAMES

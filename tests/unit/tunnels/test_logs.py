@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from souverix.node.settings import checked
-from souverix.node.tunnels.log_reading import LEFT_OUT, MAX_LINE_BYTES, reading
 from souverix.node.tunnels.log_sources import command_for
 from souverix.node.updates.declaration import Declared
 from souverix.node.updates.installation import Installation, Setup, Setups
@@ -59,13 +58,3 @@ def test_without_roles_only_the_owner_opens_a_log() -> None:
     for tunnels in ({"default_logs": True}, {"logs": {"web": "nginx.service"}}):
         settings = checked(components=COMPONENTS, tunnels=tunnels)
         assert "--unit=nginx.service" in command_for(settings, request)
-
-
-@pytest.mark.usefixtures("outside")
-async def test_no_secret_is_cut_in_two_before_it_is_masked(tmp_path: Path) -> None:
-    file, sent = tmp_path / "log", b""
-    file.write_bytes(b"sesame\n" * 100_000 + b"sesame" * MAX_LINE_BYTES + b"\nlast sesame")
-    async with reading(["cat", str(file)], lambda text: text.replace("sesame", "*")) as local:
-        while data := await local.read():
-            sent += data
-    assert sent == b"*\n" * 100_000 + LEFT_OUT + b"last *"

@@ -404,7 +404,6 @@ def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
                 yield field.removeprefix("next_"), token
 
 
-@pytest.mark.system
 @pytest.mark.timeout(60 * EXAMPLES)
 def test_a_hostile_zone_reaches_nothing_beyond_itself() -> None:
     # Controllers work in the background, so a run cannot be repeated exactly, and is not shrunk.
@@ -429,7 +428,6 @@ def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
         zone.teardown()
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("who", ROLES)
 def test_no_method_reaches_beyond_the_zone(who: str) -> None:
     calls = [
@@ -438,7 +436,6 @@ def test_no_method_reaches_beyond_the_zone(who: str) -> None:
     play("nothing", [("call", each) for each in calls])
 
 
-@pytest.mark.system
 def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
@@ -447,7 +444,6 @@ def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
     play("nothing", [step for each in tries for step in (("lay_and_rewrite", each), ("look", {}))])
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_is_found(name: str) -> None:
     fault = FAULTS[name]

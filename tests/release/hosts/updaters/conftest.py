@@ -12,7 +12,7 @@ from tests.unit.node.updaters.calling import UPDATERS
 
 
 @pytest.fixture(scope="module")
-def shared(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory that a module's machine shares with this one. The updaters are in `updaters` there."""
     directory = tmp_path_factory.mktemp("shared")
     if not may_mount(directory):

@@ -14,8 +14,6 @@ from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tools.lab.waiting import wait_until
 
-pytestmark = pytest.mark.system
-
 CONTROL = """\
 Package: {name}
 Version: {version}

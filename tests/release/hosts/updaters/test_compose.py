@@ -22,7 +22,7 @@ from tests.unit.node.updaters.updating_process import Application
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 # Networks of containers are made in a network namespace, so that nothing changes outside.
 PREPARE = """

@@ -14,7 +14,7 @@ import pytest
 from tests.machine import Machine
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 WEBCAM = "b585990a-003e-5270-89d5-3705a17f9a43"
 

@@ -29,7 +29,7 @@ from tests.unit.node.updaters.calling import (
 from tests.unit.node.updaters.updating_process import Application
 from tools.lab.layers import layer
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 ALLOWED = "# What a site may set.\nreplicas [0-9]\ndb.password\nhangs\nhosts.*\nmotto [a-z ]+\n"
 

@@ -21,7 +21,7 @@ from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Upd
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 IMAGE = "localhost/gateway"
 

@@ -13,7 +13,7 @@ from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
 from tools.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 SYSTEM = """\
 [system]

@@ -13,8 +13,6 @@ from tests.machine import Machine
 from tests.unit.node.updaters.calling import Target, Updater, write_config
 from tools.lab.waiting import wait_until
 
-pytestmark = pytest.mark.system
-
 UNIT = """\
 [Service]
 ExecStart={program}

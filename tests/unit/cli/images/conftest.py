@@ -1,14 +1,11 @@
-"""A scripted registry, and a user who has no logins and no proxy."""
+"""A user who has no logins and no proxy."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-from tests.unit.cli.images.scripted_registry import ScriptedRegistry, scripted_registry
 
 
 @pytest.fixture(autouse=True)
@@ -18,9 +15,3 @@ def _new_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in list(os.environ):
         if name.lower().endswith("_proxy") or name == "REGISTRY_AUTH_FILE":
             monkeypatch.delenv(name)
-
-
-@pytest.fixture
-def scripted(outside: None) -> Iterator[ScriptedRegistry]:
-    with scripted_registry() as server:
-        yield server

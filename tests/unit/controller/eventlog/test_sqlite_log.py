@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,25 +21,8 @@ from controller.eventlog.errors import (
     OutcomeUnknown,
 )
 from controller.eventlog.sqlite_log import SqliteLog
-from tests.processes import ProcessStarter
 
 NONCE = bytes(range(16))
-PATIENCE_S = 60.0
-
-HOLD_THE_LOCK = """
-import asyncio, pathlib, sys
-from controller.eventlog.sqlite_log import SqliteLog
-
-async def main():
-    log = SqliteLog(pathlib.Path(sys.argv[1]), "uuid")
-    await log.open(bytes(16))
-    lease = await log.campaign("doomed", 5)
-    await log.append(lease.mastership, await log.head(), b"by the doomed master")
-    print("master", flush=True)
-    await asyncio.Event().wait()
-
-asyncio.run(main())
-"""
 
 
 @pytest.fixture
@@ -101,28 +83,6 @@ async def test_calls_before_opening_and_after_closing_are_refused(tmp_path: Path
     await log.close()
     with pytest.raises(LogUnavailable, match="closed"):
         await log.head()
-
-
-async def test_the_mastership_of_a_killed_process_is_free_at_once(
-    start_process: ProcessStarter, tmp_path: Path
-) -> None:
-    path = tmp_path / "shared.db"
-    doomed = start_process(
-        "doomed",
-        [sys.executable, "-c", HOLD_THE_LOCK, path],
-        cwd=Path(__file__).parents[4],
-    )
-    await asyncio.to_thread(doomed.wait_for_log, "master")
-    log = SqliteLog(path, "uuid")
-    await log.open(NONCE)
-    assert await log.current_master() == "doomed"
-    doomed.kill()
-    assert await log.current_master() is None
-    async with asyncio.timeout(PATIENCE_S):
-        lease = await log.campaign("heir", 5)
-    head = await log.append(lease.mastership, await log.head(), b"by the heir")
-    assert head.next_offset == 2
-    await log.close()
 
 
 FailingCommit = Callable[[int], None]

@@ -24,8 +24,6 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 ZONE = "edge-zone-a1"
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 COPIED = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED

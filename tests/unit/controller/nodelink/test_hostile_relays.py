@@ -37,7 +37,6 @@ Request = nodelink_pb2.ConnectRequest
 Response = nodelink_pb2.ConnectResponse
 Serve = Callable[[AsyncIterator[Request], Any], AsyncIterator[Response]]
 
-pytestmark = pytest.mark.usefixtures("outside")
 
 FORGED = fence(epoch=1_000_000, controller=CONTROLLER)
 

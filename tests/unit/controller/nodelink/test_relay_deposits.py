@@ -183,7 +183,6 @@ async def test_a_deposit_stops_before_values_that_only_the_node_has(
 # A relay that does not read.
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.usefixtures("behind")
 async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
     served: Controller, relay: ScriptedRelay

@@ -25,8 +25,6 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 class Guarded:
     """A controller by mutual TLS, with the nodes n1 and n2."""

@@ -18,8 +18,6 @@ from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:

@@ -32,8 +32,6 @@ from tests.unit.controller.nodelink.command_steps import deliveries, issue, reac
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 QUARANTINED = lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
 REPORTS = 4
 

@@ -38,8 +38,6 @@ from tests.unit.controller.nodelink.scripted_links import (
 )
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 IDENTITY = nodelink_pb2.LINK_END_IDENTITY
 
 

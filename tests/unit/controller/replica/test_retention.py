@@ -46,8 +46,6 @@ from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["few_at_once", "master", "small_segments"]
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 #: Attempts to connect to a service that starts, with growing pauses between them: a minute.
 STARTING_TRIES = 8

@@ -4,7 +4,6 @@ acknowledgement that waits for them.
 
 from __future__ import annotations
 
-import random
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.replica.following import Following
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
-from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 
 
@@ -33,25 +31,6 @@ async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
     for data in (b"one", b"two"):
         assert await store_of(pair["global"]).get(sha256_digest(data)) == data
-
-
-@pytest.mark.usefixtures("outside")
-async def test_a_chunk_that_was_cut_off_is_continued_in_the_next_session(tree: Tree) -> None:
-    data = random.Random(1).randbytes(250_000)
-    host, _, port = tree.add("global").address.rpartition(":")
-    async with TcpProxy(host, int(port)) as link:
-        zone = tree.add("zone", "global", dial=link.endpoint)
-        await tree.start()
-        link.stall_after(150_000)
-        stream = await observe(zone, "n1", data)
-        path = tree["global"].links.path_of(zone.name)
-        await until(lambda: sum(path.incomplete.held.values()) > 100_000, "a part of the chunk")
-        link.cut()
-        before = link.request_bytes
-        link.heal()
-        await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
-        assert link.request_bytes - before < 180_000
-        assert await store_of(tree["global"]).get(sha256_digest(data)) == data
 
 
 async def test_more_chunks_than_may_be_under_way_all_come(

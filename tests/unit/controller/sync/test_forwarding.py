@@ -3,32 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import grpc
 import pytest
-from google.rpc import error_details_pb2, status_pb2
+from google.rpc import status_pb2
 from grpc_status import rpc_status
 
 from controller.sync import forwarded_writes as forwards_module
 from souverix.internal.v1 import sync_pb2
 from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
+from tests.memory_channel import MemoryLink
 from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import PlayedChild, Tree, tree_in
-from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import DEADLINE_S, until
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
-
-
-def reason_of(error: grpc.aio.AioRpcError) -> str:
-    status = rpc_status.from_call(error)  # type: ignore[arg-type]
-    assert status is not None, error
-    info = error_details_pb2.ErrorInfo()
-    assert any(detail.Unpack(info) for detail in status.details)
-    return str(info.reason)
 
 
 def creation(domain: str, policy: str, request_id: str = "") -> bytes:
@@ -279,66 +270,30 @@ async def test_a_request_too_large_to_pass_on_is_refused_and_the_link_stands(pai
     ).receipt.controller == "zone-control"
 
 
-@pytest.fixture
-async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
-    """A pair whose link a test can break."""
-    async with tree_in(tmp_path / "proxied") as tree:
-        tree.add("global")
-        port = int(tree["global"].address.rpartition(":")[2])
-        async with TcpProxy("127.0.0.1", port) as link:
-            tree.add("zone", "global", master="global-control", dial=link.endpoint)
-            await tree.start()
-            await until(tree["zone"].session_up, "the link")
-            yield tree, link
-            await tree.stop()
-
-
-@pytest.mark.usefixtures("outside")
-async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it(
-    proxied: tuple[Tree, TcpProxy],
-) -> None:
-    tree, link = proxied
-    zone = tree["zone"]
-    link.swallow_replies()
-    writing = asyncio.create_task(zone.create_policy("zone", "lost-answer", request_id="r-1"))
-    await until(lambda: tree["global"].knows("zone", "lost-answer"), "the write at its master")
-    await until(lambda: link.swallowed_bytes, "an answer that is lost")
-    link.heal()
-    with pytest.raises(grpc.aio.AioRpcError) as lost:
-        await writing
-    assert lost.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert reason_of(lost.value) == "OUTCOME_UNKNOWN"
-    await until(zone.session_up, "the link again")
-    again = await zone.create_policy("zone", "lost-answer", request_id="r-1")
-    assert again.receipt.repeated_request
-
-
-@pytest.mark.usefixtures("outside")
 async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_cut(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path / "levels") as tree:
         tree.add("global")
-        port = int(tree["global"].address.rpartition(":")[2])
-        async with TcpProxy("127.0.0.1", port) as link:
-            tree.add("region", "global", dial=link.endpoint)
-            tree.add("zone", "region")
-            await tree.start()
-            zone = tree["zone"]
-            written = await zone.create_policy("zone", "first", durable_at="global")
-            assert list(written.receipt.durable_at) == ["zone", "region", "global"]
+        link = MemoryLink(tree["global"].address)
+        tree.add("region", "global", dial=link.address)
+        tree.add("zone", "region")
+        await tree.start()
+        zone = tree["zone"]
+        written = await zone.create_policy("zone", "first", durable_at="global")
+        assert list(written.receipt.durable_at) == ["zone", "region", "global"]
 
-            link.cut()
-            await until(lambda: not tree["region"].session_up(), "the cut")
-            near = await zone.create_policy("zone", "second", durable_at="region")
-            assert list(near.receipt.durable_at) == ["zone", "region"]
-            waiting = asyncio.create_task(zone.create_policy("zone", "third", durable_at="global"))
-            await until(lambda: tree["region"].knows("zone", "third"), "the write one level up")
-            assert not waiting.done()
-            link.heal()
-            woken = await waiting
-            assert list(woken.receipt.durable_at) == ["zone", "region", "global"]
-            await tree.stop()
+        link.cut()
+        await until(lambda: not tree["region"].session_up(), "the cut")
+        near = await zone.create_policy("zone", "second", durable_at="region")
+        assert list(near.receipt.durable_at) == ["zone", "region"]
+        waiting = asyncio.create_task(zone.create_policy("zone", "third", durable_at="global"))
+        await until(lambda: tree["region"].knows("zone", "third"), "the write one level up")
+        assert not waiting.done()
+        link.heal()
+        woken = await waiting
+        assert list(woken.receipt.durable_at) == ["zone", "region", "global"]
+        await tree.stop()
 
 
 async def test_a_restarted_child_is_told_at_once_what_is_durable_above(tree: Tree) -> None:

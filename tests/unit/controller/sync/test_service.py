@@ -74,7 +74,6 @@ async def test_a_place_is_free_again_when_the_child_is_level_and_when_it_is_gone
         played.call.cancel()
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_child_that_reads_no_more_is_let_go(childless: Tree) -> None:
     top, zone = childless["global"], childless["zone"]
     child = PlayedChild(top, "zone-control", "zone")

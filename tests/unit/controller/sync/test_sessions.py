@@ -14,8 +14,8 @@ from federation.events.chain import extend
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
+from tests.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import PlayedChild, Tree
-from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 
 
@@ -47,41 +47,40 @@ async def test_a_sync_with_the_parent_tells_nothing_about_a_child_without_a_link
     assert region.links.known_until_s("island-control", 0) is None
 
 
-@pytest.mark.usefixtures("outside")
 async def test_sessions_resume_by_position_after_cuts(tree: Tree) -> None:
     tree.add("global")
-    async with TcpProxy("127.0.0.1", int(tree["global"].address.rpartition(":")[2])) as link:
-        tree.add("zone", "global", dial=link.endpoint)
-        await tree.start()
-        zone, top = tree["zone"], tree["global"]
-        for number in range(3):
-            link.cut()
-            await until(lambda: not zone.session_up(), "the child sees the cut")
-            await zone.create_policy("zone", f"cut-off-{number}")
-            link.heal()
-            await until(lambda n=number: top.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
-        held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
-        await until(
-            lambda: all(top.replica.state.received(s) == n for s, n in held.items()),
-            "equal streams",
-        )
-        # Nothing was taken twice: every event of the child stands in one commit of the parent.
-        mine = [s for s in held if s.origin.controller == "zone-control"]
-        offset, seen = 0, dict.fromkeys(mine, 0)
-        while commits := await top.replica.read_commits(offset, 1 << 20):
-            for commit in commits:
-                for run in commit.runs:
-                    for stream in mine:
-                        if (
-                            run.stream.controller == "zone-control"
-                            and run.stream.lane == int(stream.lane)
-                            and run.stream.domain == stream.domain
-                        ):
-                            assert run.first_sequence == seen[stream] + 1
-                            seen[stream] = run.seal.sequence
-            offset += len(commits)
-        assert seen == {stream: held[stream] for stream in mine}
-        await tree.stop()
+    link = MemoryLink(tree["global"].address)
+    tree.add("zone", "global", dial=link.address)
+    await tree.start()
+    zone, top = tree["zone"], tree["global"]
+    for number in range(3):
+        link.cut()
+        await until(lambda: not zone.session_up(), "the child sees the cut")
+        await zone.create_policy("zone", f"cut-off-{number}")
+        link.heal()
+        await until(lambda n=number: top.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
+    held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
+    await until(
+        lambda: all(top.replica.state.received(s) == n for s, n in held.items()),
+        "equal streams",
+    )
+    # Nothing was taken twice: every event of the child stands in one commit of the parent.
+    mine = [s for s in held if s.origin.controller == "zone-control"]
+    offset, seen = 0, dict.fromkeys(mine, 0)
+    while commits := await top.replica.read_commits(offset, 1 << 20):
+        for commit in commits:
+            for run in commit.runs:
+                for stream in mine:
+                    if (
+                        run.stream.controller == "zone-control"
+                        and run.stream.lane == int(stream.lane)
+                        and run.stream.domain == stream.domain
+                    ):
+                        assert run.first_sequence == seen[stream] + 1
+                        seen[stream] = run.seal.sequence
+        offset += len(commits)
+    assert seen == {stream: held[stream] for stream in mine}
+    await tree.stop()
 
 
 async def test_a_controller_that_is_no_child_is_told_that_it_is_unknown(childless: Tree) -> None:
@@ -233,35 +232,6 @@ async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childl
     await child.send(runs=sync_pb2.Runs(runs=[run]))
     assert "does not follow" in (await child.receive("goodbye")).message
     assert await child.ended()
-
-
-@pytest.mark.usefixtures("outside")
-async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tree) -> None:
-    tree.add("global")
-    port = int(tree["global"].address.rpartition(":")[2])
-    async with TcpProxy("127.0.0.1", port) as slow, TcpProxy("127.0.0.1", port) as quick:
-        zone_plan = tree.add("zone", "global", dial=slow.endpoint)
-        await tree.start()
-        top, zone = tree["global"], tree["zone"]
-        await until(zone.session_up, "the first session")
-        slow.stall()
-        for number in range(20):
-            await zone.create_policy("zone", f"held-{number}")
-        # The child gives the stalled connection up and comes by another way.
-        await zone.stop()
-        parent = zone_plan.config.parent
-        assert parent is not None
-        object.__setattr__(parent, "addresses", (quick.endpoint,))
-        await zone.start()
-        await until(lambda: top.knows("zone", "held-19"), "all writes by the new connection")
-        before = {s: h.chain_hash for s, h in top.replica.state.streams.items()}
-        slow.heal()
-        await zone.create_policy("zone", "after")
-        await until(lambda: top.knows("zone", "after"), "a write after the late ones")
-        await until(lambda: slow.connections == 0, "the end of the old connection")
-        assert top.replica.state.streams.keys() >= before.keys()
-        assert not top.replica.state.evidence
-        await tree.stop()
 
 
 async def test_a_demand_to_truncate_what_is_not_held_ends_the_session(pair: Tree) -> None:

@@ -2,39 +2,28 @@
 
 from __future__ import annotations
 
-import base64
 import os
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from souverix.node.updates.records import Grade, Release, Target
-from souverix.node.updates.verdicts import Answer, Proof, Question
-from souverix.node.updates.verifier import answer
+from souverix.node.updates.records import Grade, Target
+from souverix.node.updates.verdicts import Proof
 from souverix.payloads.platforms import oci_architecture, platform_list
 from souverix.trust.documents import sha256_digest
-from tests.signers import Signer, pinned, pins
-
-BUILD, VENDOR, STRANGER = map(Signer, ("build", "vendor", "stranger"))
-SECTIONS = (BUILD.pinned("app", "tool"), VENDOR.pinned("modem"))
-PINS, DEMANDING = pins(*SECTIONS), pins(*SECTIONS, require_statement=["app"])
-DIGEST, OTHER = sha256_digest(b"2.0"), sha256_digest(b"other")
-
-
-def target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
-    signatures = tuple(base64.b64encode(each).decode() for each in documents)
-    release = {"digest": DIGEST, "signatures": signatures, **release}
-    return Target(version="2.0", payload=payload, release=Release(**release))
-
-
-def ask(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> Answer:
-    return answer(Question(component=component, pins=text, target=desired, **ledger))
-
-
-def grade_of(found: Answer) -> tuple[Grade, str, int]:
-    assert found.proof is not None, found
-    return found.proof.grade, found.proof.signer, found.proof.counter
+from tests.signers import pins
+from tests.unit.node.updates.verifier_steps import (
+    BUILD,
+    DEMANDING,
+    DIGEST,
+    OTHER,
+    SECTIONS,
+    STRANGER,
+    VENDOR,
+    ask,
+    grade_of,
+    target,
+)
 
 
 def test_a_statement_is_the_higher_grade_and_bad_documents_spoil_nothing() -> None:
@@ -108,16 +97,3 @@ def test_a_component_without_a_signer_is_not_pinned_and_unusable_pins_pin_all() 
     unusable = ask(target(BUILD.signature(DIGEST)), "name =", "other")
     assert (unusable.pins.is_pinned, unusable.proof) == (True, None)
     assert "not TOML" in unusable.pins.problem
-
-
-@pytest.mark.system
-@pytest.mark.usefixtures("outside")
-@pytest.mark.parametrize("major", [2, 3])
-def test_cosigns_signature_proves_the_digest_of_an_image(
-    major: int, signed_images: Any, cosign: Any
-) -> None:
-    image, text = signed_images[major], pins(pinned("ci", cosign.public_key.read_text(), "app"))
-    signed = target(*image.signatures, digest=image.digest, image_id=OTHER)
-    assert grade_of(ask(signed, text)) == (Grade.SIGNATURE, "ci", 0)
-    assert ask(signed).proof is None, "another key"
-    assert ask(target(*image.signatures, image_id=OTHER), text).proof is None, "another image"

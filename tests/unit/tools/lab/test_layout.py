@@ -11,8 +11,6 @@ from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
 from tools.lab.layout import DomainPlan, LocalLayout, Setup
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 TOP, LINKED, ISLAND = "global", "edge-zone-a1", "island-b9"
 
 

@@ -22,8 +22,6 @@ from tests.clock import Clock
 from tests.federation_fixture import root_controller
 from tools.lab.channels import served_certificate
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 class Followed:
     """A listener whose files are followed."""

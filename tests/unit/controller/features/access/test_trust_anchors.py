@@ -29,8 +29,6 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 ROOT = "global"
 PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 

@@ -10,13 +10,9 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from google.protobuf.message_factory import GetMessageClass
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.app import FEATURES
-from controller.auth.methods import CONTRACT
-from controller.eventlog.etcd.access import Access
-from controller.eventlog.etcd_log import EtcdLog
 from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.calls import READ_PREFIXES
@@ -33,38 +29,30 @@ from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
-from souverix.v1 import audit_pb2, replica_pb2
+from souverix.v1 import audit_pb2
 from tests.advisories import case
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
 from tests.unit.controller.enrolling import enrolling, laid_out
 from tests.unit.controller.features.advisories.vex.signing import exemption, signed
+from tests.unit.controller.features.audit.auditor import (
+    METHODS,
+    OF_REPLICAS,
+    Auditor,
+)
 from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
 from tests.unit.controller.features.supply.signers import enveloped, provenance
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.unlinked_federation import Federation, federation_in
-from tools.lab.stubs import Stub
 from tools.lab.swtpm import Maker
 from tools.lab.waiting import until
 
-METHODS = {
-    method.name: method
-    for module in CONTRACT
-    if module.DESCRIPTOR.package == "souverix.v1"
-    for service in module.DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-}
 #: Further methods that change nothing. The last two only wake the controller's own work.
 READS = ("Explain", "Count", "Plan", "Report", "WhoAmI", "SyncNow", "RequestSecretKey")
 #: They change nothing either. The tests of tunnels check their entries.
 TUNNELS = ("ReadLogs", "ForwardPort", "AttachTunnel")
 WRITES = {name for name in METHODS if not name.startswith((*READ_PREFIXES, *READS, *TUNNELS))}
-#: They carry events or files, and change no value themselves.
-WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle"}
 
 OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}
-OF_REPLICAS = {"DeleteReplica"}
 OF_CERTIFICATES = {
     name
     for name in WRITES
@@ -72,48 +60,6 @@ OF_CERTIFICATES = {
 }
 
 DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
-
-
-class Auditor:
-    """Calls methods, and checks the entry of each."""
-
-    def __init__(self, stub: Stub) -> None:
-        self.stub = stub
-        self.checked: set[str] = set()
-
-    async def call(self, method: str, why: str = "", /, **fields: Any) -> Any:
-        described = METHODS[method]
-        request = GetMessageClass(described.input_type)(**fields)
-        metadata = [("souverix-principal", "user:operator"), ("souverix-client", "console")]
-        if why and "reason" in described.input_type.fields_by_name:
-            request.MergeFrom(type(request)(reason=why))
-        else:
-            metadata.append(("souverix-reason", why))
-        sent = iter([request]) if described.client_streaming else request
-        call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
-        return [each async for each in call] if described.server_streaming else await call
-
-    async def __call__(self, method: str, verb: str, change: str, /, **fields: Any) -> Any:
-        """`change` is a part of "FIELD: OLD -> NEW"."""
-        why = f"reason for {method} {verb}"
-        reply = await self.call(method, why, **fields)
-        record = (
-            (await self.call("ListAuditEntries", action=verb, principal="operator"))
-            .entries[0]
-            .record
-        )
-        if spec_reason := getattr(fields.get("spec"), "reason", ""):
-            why += f"; {spec_reason}"
-        assert (record.principal, record.justification) == ("user:operator", why)
-        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
-        assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
-        assert "/" in record.resource
-        if "name" in fields and method != "RestoreConflictValue":
-            assert record.resource == fields["name"]
-        changes = [f"{each.field}: {each.old_value} -> {each.new_value}" for each in record.changes]
-        assert method in WITHOUT_VALUES or any(change in each for each in changes)
-        self.checked.add(method)
-        return reply
 
 
 async def write_nodes(check: Auditor, top: Controller) -> None:
@@ -384,7 +330,6 @@ async def test_each_write_of_a_move_has_a_complete_entry(
     assert check.checked == OF_MOVES
 
 
-@pytest.mark.usefixtures("outside")
 async def test_each_write_of_certificates_has_a_complete_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -433,20 +378,3 @@ async def test_each_write_of_certificates_has_a_complete_entry(
             step="ROTATION_STEP_ROLL_BACK",
         )
     assert check.checked == OF_CERTIFICATES
-
-
-@pytest.mark.usefixtures("outside")
-async def test_each_write_of_replicas_has_a_complete_entry(
-    tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
-) -> None:
-    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
-    etcd.start()
-    async with federation_in(tmp_path) as federation:
-        federation.features = FEATURES
-        top = await federation.start_root(
-            lambda: EtcdLog(Access(endpoints=[etcd.endpoint]), "/audit")
-        )
-        await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
-        check = Auditor(top.stub)
-        await check("DeleteReplica", "delete", "r2 ->", replica="r2")
-    assert check.checked == OF_REPLICAS

@@ -72,7 +72,6 @@ async def asked(place: Controller, user: str = "", **filters: Any) -> list[audit
     return records
 
 
-@pytest.mark.usefixtures("outside")
 async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
     top: Controller,
 ) -> None:
@@ -105,7 +104,6 @@ async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
     assert "is called 'north/radoi'" in mistyped.err
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Controller) -> None:
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora", "--on=2020-02-25")
     assert (await ctl(*ask, "--by=tester", "--action=grant")).exit_code == ExitCode.OK
@@ -114,7 +112,6 @@ async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Control
         assert (ran.exit_code, wrong in ran.err) == (ExitCode.NOT_FOUND, True)
 
 
-@pytest.mark.usefixtures("outside")
 async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) -> None:
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora")
     assert "user:tester" in (await ctl(*ask)).out
@@ -123,7 +120,6 @@ async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) 
     assert "match on Tuesday, 2020-02-25 (UTC)" in (await ctl(*ask, "--on", "2020-02-25")).err
 
 
-@pytest.mark.usefixtures("outside")
 async def test_a_mistyped_policy_is_no_all_clear(top: Controller) -> None:
     at = ("--server", top.address, "--principal", "user:tester")
     for view in ("drift", "compliance"):

@@ -24,8 +24,6 @@ from tools.lab.waiting import until
 
 __all__ = ["master"]
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

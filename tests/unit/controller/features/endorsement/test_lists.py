@@ -53,7 +53,7 @@ def importing(at: Controller, domain: str, *lines: str, header: str = "node,fing
 
 
 @pytest.fixture
-async def root(tmp_path: Path, outside: None) -> AsyncIterator[Controller]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller with the domains north and south. Alice is the admin of north."""
     async with root_served(
         tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
@@ -204,7 +204,6 @@ async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) 
         assert [each.domain for each in hardware.listings(top.state, key(1))] == ["zone-b"]
 
 
-@pytest.mark.usefixtures("outside")
 async def test_the_join_command_is_that_of_the_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

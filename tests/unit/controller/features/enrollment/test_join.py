@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import subprocess
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from pathlib import Path
@@ -22,7 +21,7 @@ from souverix.join.errors import JoinRefused
 from souverix.join.listener import Issued, Pinned, VerifiedController, ask_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
 from souverix.trust.authority import new_request
-from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
+from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles, read_authority
 from souverix.trust.identity import Kind
@@ -36,8 +35,6 @@ from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
@@ -50,9 +47,7 @@ async def refused(call: Any) -> tuple[grpc.StatusCode, str]:
     return code, info.reason
 
 
-async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
-    zone: Enrolling, tmp_path: Path
-) -> None:
+async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Path) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
@@ -60,13 +55,6 @@ async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
     assert str(identity_of(issued.certificates[0])).endswith("/global/node/edge-7")
     directory = kept(tmp_path / "edge-7", key, issued)
     TrustFiles.in_directory(directory).read().verified(utc_now())
-    (tmp_path / "leaf.pem").write_bytes(to_pem(issued.certificates[:1]))
-    (tmp_path / "between.pem").write_bytes(to_pem(issued.certificates[1:]))
-    verify = ["openssl", "verify", "-x509_strict", "-purpose", "sslclient"]
-    verify += ["-CAfile", str(directory / "roots.pem")]
-    verify += ["-untrusted", str(tmp_path / "between.pem"), str(tmp_path / "leaf.pem")]
-    result = await asyncio.to_thread(subprocess.run, verify, capture_output=True, text=True)
-    assert result.returncode == 0, result.stderr
 
     again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
     assert isinstance(again, Issued)

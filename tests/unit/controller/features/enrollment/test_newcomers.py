@@ -40,8 +40,6 @@ from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 CONTROLLER = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 USER = enrollment_pb2.ENROLLMENT_KIND_USER
 

@@ -6,7 +6,6 @@ import asyncio
 import re
 from pathlib import Path
 
-import pytest
 from click.testing import CliRunner
 
 from souverix.join.listener import Issued
@@ -16,8 +15,6 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from tests.unit.controller.enrolling import RELAY, enrolling, laid_out
-
-pytestmark = pytest.mark.usefixtures("outside")
 
 SAMPLE = Path(__file__).parents[5] / "deploy/debian/conf/relay.toml"
 

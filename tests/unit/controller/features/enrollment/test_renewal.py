@@ -47,8 +47,6 @@ from tools.lab.channels import open_channel, served_certificate
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until, wait_until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 DAY = timedelta(days=1)
 
 

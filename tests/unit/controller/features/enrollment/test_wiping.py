@@ -18,8 +18,6 @@ from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 from tests.unit.controller.single_controllers import refusal
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:

@@ -53,7 +53,6 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
         assert not records(top, "superseded.write")
 
 
-@pytest.mark.usefixtures("outside")
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
     tmp_path: Path, mode: str

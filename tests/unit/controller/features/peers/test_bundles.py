@@ -6,8 +6,6 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
@@ -41,7 +39,6 @@ MADE_MS = 1_900_000_000_000
 OTHERS = bundle_pb2.Manifest(exporter="other-control", counter=1)
 
 
-@pytest.mark.usefixtures("outside")
 async def test_an_export_is_on_record_before_any_of_it_is_sent(tmp_path: Path) -> None:
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         tls = zone.federation.client_tls(DOMAIN)

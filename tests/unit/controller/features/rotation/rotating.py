@@ -115,7 +115,7 @@ class Tree:
 async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
     """Runs all three. The root's file of its authority is also its list of trusted ones, as in the Ansible role."""
     for interval in INTERVALS:
-        monkeypatch.setattr(interval, 0.03)
+        monkeypatch.setattr(interval, 0.25)
     domains = [plan.domain for plan in PLANS]
     federation = LocalFederation(directory, PLANS, setup=Setup.OFFLINE_CA, enrolling=domains)
     federation.lay_out()

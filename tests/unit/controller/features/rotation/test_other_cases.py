@@ -24,8 +24,6 @@ from tests.unit.controller.features.rotation.rotating import REGION, ROOT, ZONE,
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 @pytest.fixture
 async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:

@@ -47,8 +47,6 @@ from tests.unit.controller.features.rotation.rotating import (
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 WITHDRAWN = "CERTIFICATE_AUTHORITY_WITHDRAWN"
 
 

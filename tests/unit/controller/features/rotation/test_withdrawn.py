@@ -45,8 +45,6 @@ from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 CHILD = f"{ZONE}-control"
 
 

@@ -18,8 +18,6 @@ from tests.tar_releases import release
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
 
-pytestmark = pytest.mark.usefixtures("outside")
-
 
 class Top:
     """The root's controller, as machines of its domains see it."""

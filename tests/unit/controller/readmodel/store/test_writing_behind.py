@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pytest
-
-import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.fleet.twin.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
@@ -21,32 +16,6 @@ from tests.federation_fixture import ROOT
 from tests.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
-
-
-@pytest.mark.usefixtures(
-    "outside"
-)  # In real time, the copies catch the writing thread at different points.
-async def test_every_image_that_a_crash_may_leave_is_used_correctly_or_discarded(
-    path: Path, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(under_test, "BATCH_SUBJECTS", 1)
-    one = Opened(path, log, max_hot_subjects=3)
-    await one.open()
-    for number in range(12):
-        log.write("nodes/n1", NODE_SPEC, node_pb2.NodeSpec(display_name=f"v{number}"))
-        log.add_nodes(number)
-        one.follow()
-        await asyncio.sleep(0.001 * number)
-        image = tmp_path / f"image-{number}"
-        image.mkdir()
-        for file in sorted(path.parent.glob("store.sqlite*"), reverse=True):
-            if file.is_file():
-                shutil.copy(file, image / file.name)
-        survivor = Opened(image / "store.sqlite", log)
-        await survivor.open()
-        assert contents(survivor.state) == contents(log.controller.state)
-        await survivor.store.close()
-    await one.store.close()
 
 
 async def test_changes_are_written_within_the_interval_and_cooled_to_the_bound(

@@ -23,9 +23,9 @@ from souverix.v1 import controller_pb2
 from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
 from souverix.v1.domain_pb2 import DomainSpec
 from tests.feeds import import_at
+from tests.process.controller.replicas.replicated import Replicas, replicas  # noqa: F401
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 from tests.unit.controller.features.peers.bundle_results import result_of
-from tests.unit.controller.features.replicas.replicated import Replicas, replicas  # noqa: F401
 from tests.unit.controller.features.supply.sboms import running
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -190,14 +190,3 @@ async def test_a_child_that_has_never_asked_gets_what_its_nodes_need(tmp_path: P
         await zone.start()
         await take(zone, volume)
         assert feeds_at(zone) == {"PyPI": (3, 1)}
-
-
-async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:  # noqa: F811
-    second = await replicas.start("r2")
-    await replicas.in_step("r1")
-    assert not (await import_at(replicas.stubs["r1"], archive(1, 3, GO))).lacking_replicas
-    await replicas.lose("r1")
-    expected = {"PyPI": (3, 1), "Go": (1, 2)}
-    assert summary(second.get(LiveFeeds).listed()) == expected
-    third = (await replicas.start("r3")).get(LiveFeeds)
-    await until(lambda: summary(third.listed()) == expected, "the copy at a new replica")

@@ -278,7 +278,6 @@ async def test_a_domain_has_a_limit_of_documents(
     await declare(root, "second", spec)
 
 
-@pytest.mark.usefixtures("outside")
 async def test_the_commands(root: Controller, tmp_path: Path) -> None:
     async def run(line: str) -> str:
         ran = await ctl(*shlex.split(line), "--server", root.address)

@@ -1,0 +1,26 @@
+"""Registry logins that come from credential helper programs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.cli.images.credentials import Login, find_login
+from tests.unit.cli.images.auth_files import written
+
+
+@pytest.mark.parametrize(
+    "document",
+    [{"credHelpers": {"a.example": "ring"}}, {"credsStore": "ring", "auths": {"a.example": {}}}],
+)
+def test_a_helper_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, document: Any) -> None:
+    helper = tmp_path / "docker-credential-ring"
+    helper.write_text("""#!/bin/sh\nprintf '{"Username": "%s", "Secret": "%s"}' "$1" "$(cat)"\n""")
+    helper.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    assert find_login("a.example", "app", written(tmp_path / "auth.json", document)) == Login(
+        "get", "a.example"
+    )

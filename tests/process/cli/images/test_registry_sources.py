@@ -1,0 +1,229 @@
+"""Images and their signatures are read from a scripted registry over HTTP."""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import json
+import random
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.errors import NotIntact
+from souverix.cli.images import source
+from souverix.cli.images.evidence import evidence_of
+from souverix.cli.images.source import Reader, tag_of
+from souverix.client.errors import BadInput, ClientError
+from souverix.formats import oci
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, SPDX_TYPES
+from tests.unit.cli.images.scripted_registry import (
+    Answer,
+    Request,
+    ScriptedRegistry,
+    scripted_registry,
+)
+from tests.unit.cli.images.signatures import BUNDLE, artifact, signature_of
+from tests.unit.controller.features.supply.signers import statement
+from tools.lab.layers import layer
+
+ENDLESS = itertools.repeat(b" " * 65536)
+
+
+@pytest.fixture
+def image(scripted: ScriptedRegistry) -> oci.Image:
+    """The image app:1."""
+    digest = scripted.blobs.index(
+        scripted.blobs.manifest("amd64", layer({"a": random.randbytes(2000)}))
+    )
+    scripted.tag("1", digest)
+    return scripted.blobs.image(digest, "amd64")
+
+
+def saved(reader: Reader, directory: Path) -> list[bytes]:
+    """Returns all blobs of the image, as they would be uploaded."""
+    blobs = []
+    for blob in reader.images(())[0].blobs:
+        reader.save(blob, directory / "blob", lambda _: None)
+        blobs.append((directory / "blob").read_bytes())
+    return blobs
+
+
+def test_the_tag_is_resolved_once(
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path
+) -> None:
+    reader = Reader(scripted.open("app:1"))
+    scripted.tag("1", scripted.blobs.manifest("amd64", layer({"other": b""}))["digest"])
+    assert saved(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
+
+
+def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
+    scripted: ScriptedRegistry, image: oci.Image
+) -> None:
+    blobs, reader = scripted.blobs, Reader(scripted.open("app:1"))
+    good, foreign = signature_of(reader.digest), signature_of(image.id)
+    huge = {**blobs.add(BUNDLE, b"huge"), "size": 2**40}
+    bad = [
+        artifact(blobs, each)
+        for each in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)
+    ]
+    pages = [
+        blobs.index(*bad, blobs.add(oci.MANIFEST, b"{}")),
+        blobs.index(artifact(blobs, blobs.add(BUNDLE, good))),
+    ]
+    kind = {"Content-Type": oci.INDEX}
+    scripted.answers[f"/v2/app/referrers/{reader.digest}"] = Answer(
+        200, blobs[pages[0]], {**kind, "Link": '</v2/app/next>; rel="next"'}
+    )
+    scripted.answers["/v2/app/next"] = Answer(200, blobs[pages[1]], kind)
+    warnings: list[str] = []
+
+    evidence = evidence_of(reader, reader.digest, warnings.append)
+
+    assert [each.document for each in evidence.signatures] == [good]
+    assert len(warnings) == 4
+    assert "it is about another image" in "".join(warnings)
+
+
+@pytest.mark.parametrize(
+    ("answer", "told"),
+    [
+        (Answer(503), "503"),
+        (
+            Answer(
+                200,
+                b'{"schemaVersion":2,"manifests":[]}',
+                {"Content-Type": oci.INDEX, "Link": '<?n=1>; rel="next"'},
+            ),
+            "pages",
+        ),
+    ],
+)
+def test_referrers_that_cannot_be_listed_are_not_taken_for_none(
+    scripted: ScriptedRegistry, image: oci.Image, answer: Answer, told: str
+) -> None:
+    reader = Reader(scripted.open("app:1"))
+    scripted.answers[f"/v2/app/referrers/{reader.digest}"] = answer
+    with pytest.raises((ClientError, oci.InvalidImage), match=told):
+        evidence_of(reader, reader.digest, print)
+
+
+def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None:
+    blobs = scripted.blobs
+    manifest = blobs.manifest("amd64")
+    built = blobs.add(PAYLOAD_TYPE, statement(SPDX_TYPES[0], {"by": "builder"}, "0" * 64))
+    listed = artifact(blobs, {**built, "annotations": {"in-toto.io/predicate-type": SPDX_TYPES[0]}})
+    about = {"vnd.docker.reference.digest": manifest["digest"]}
+    scripted.tag("1", blobs.index(manifest, {**listed, "annotations": about}))
+    attached = artifact(blobs, blobs.add("text/spdx+json", b"attached"))
+    scripted.tag(f"{tag_of(manifest['digest'])}.sbom", attached["digest"])
+    sboms = evidence_of(Reader(scripted.open("app:1")), manifest["digest"], print).sboms
+    assert {each.document for each in sboms} == {b"attached", b'{"by":"builder"}'}
+
+
+@pytest.mark.parametrize(
+    ("part", "answer", "told"),
+    [
+        ("tag", Answer(200, ENDLESS), "more than 4194304 bytes"),
+        ("tag", Answer(200, b"<html>"), "not JSON"),
+        ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not JSON"),
+        (
+            "tag",
+            Answer(404, b'{"errors":[{"message":"manifest unknown"}]}'),
+            "404, manifest unknown",
+        ),
+        ("tag", Answer(500, ENDLESS), "500"),
+        ("tag", Answer(302, ENDLESS, {"Location": "1"}), "redirects more than 5 times"),
+        ("tag", Answer(302, b"", {"Location": "file:///etc/hostname"}), "without TLS"),
+        ("tag", Answer(302, b"", {"Location": "http://127.0.0.1:99999/"}), "failed to read"),
+        ("tag", Answer(302, b"", {"Location": "http://[/"}), "failed to read"),
+        ("tag", Answer(401, b"", {"WWW-Authenticate": "Bearer"}), "names no server"),
+        ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no login was found"),
+        ("manifest", Answer(200, b"{}"), "damaged or was replaced"),
+        ("config", Answer(200, ENDLESS), "more than 4194304 bytes"),
+        ("layer", Answer(200, ENDLESS), "has more than"),
+        ("layer", Answer(200, b"short"), "damaged or was replaced"),
+        ("layer", Answer(200, b"cut", {"Content-Length": "9"}), "failed to read"),
+    ],
+)
+def test_a_hostile_answer_is_bounded_and_explained(
+    scripted: ScriptedRegistry,
+    image: oci.Image,
+    tmp_path: Path,
+    part: str,
+    answer: Answer,
+    told: str,
+) -> None:
+    paths = {
+        "tag": "manifests/1",
+        "manifest": f"manifests/{image.manifest.digest}",
+        "config": f"blobs/{image.id}",
+        "layer": f"blobs/{image.layers[0].digest}",
+    }
+    scripted.answers[f"/v2/app/{paths[part]}"] = answer
+    with pytest.raises((ClientError, oci.InvalidImage), match=told):
+        saved(Reader(scripted.open("app:1")), tmp_path)
+
+
+def test_a_digest_that_the_user_gave_is_checked(
+    scripted: ScriptedRegistry, image: oci.Image
+) -> None:
+    scripted.tag(image.manifest.digest, scripted.blobs.manifest("arm64")["digest"])
+    with pytest.raises(NotIntact):
+        Reader(scripted.open(f"app@{image.manifest.digest}"))
+
+
+def test_documents_and_layers_cannot_fill_memory_or_disk(
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "MAX_DOCUMENTS_BYTES", image.manifest.size_bytes)
+    reader = Reader(scripted.open("app:1"))
+    with pytest.raises(oci.InvalidImage, match="its documents have more than"):
+        reader.images(())
+    with pytest.raises(BadInput, match="has no room"):
+        reader.save(image.layers[0]._replace(size_bytes=2**62), tmp_path / "blob", print)
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+def test_a_layer_is_continued_after_a_cut(
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, has_ranges: bool
+) -> None:
+    data = scripted.blobs[image.layers[0].digest]
+
+    def answer(request: Request) -> Answer:
+        if request.headers["Range"] != "bytes=100-":
+            return Answer(200, data[:100], {"Content-Length": str(len(data))})
+        return Answer(206, data[100:]) if has_ranges else Answer(200, data)
+
+    scripted.answers[f"/v2/app/blobs/{image.layers[0].digest}"] = answer
+    assert saved(Reader(scripted.open("app:1")), tmp_path)[-1] == data
+
+
+def test_a_refresh_token_is_exchanged_and_no_login_follows_a_redirect(
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path
+) -> None:
+    auth_file, digest = tmp_path / "auth.json", image.layers[0].digest
+    auth_file.write_text(json.dumps({"auths": {scripted.address: {"identitytoken": "refresh"}}}))
+    challenge = {"WWW-Authenticate": f'Bearer realm="http://{scripted.address}/token",service="s"'}
+    with scripted_registry() as store:
+        store.blobs = scripted.blobs
+        scripted.answers["/token"] = lambda request: (
+            Answer(200, b'{"access_token":"t"}')
+            if b"refresh_token=refresh" in request.body
+            else Answer(401)
+        )
+        scripted.answers[f"/v2/app/blobs/{digest}"] = lambda request: (
+            Answer(307, b"", {"Location": f"http://{store.address}/{digest}"})
+            if request.headers["Authorization"] == "Bearer t"
+            else Answer(401, b"", challenge)
+        )
+        saved(Reader(scripted.open("app:1", auth_file=auth_file)), tmp_path)
+        assert [request.headers["Authorization"] for request in store.requests] == [None]
+
+
+def test_a_proxy_is_used(
+    scripted: ScriptedRegistry, image: oci.Image, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", f"http://{scripted.address}")
+    assert Reader(scripted.open("registry.example.org/app:1")).images(()) == [image]
+    assert scripted.requests[0].target == "http://registry.example.org/v2/app/manifests/1"

@@ -1,0 +1,150 @@
+"""`souverixctl` as a process: shell completion, signals, closed pipes and lazy imports."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from types import MappingProxyType
+
+import pytest
+
+from souverix.cli.exit_codes import ExitCode
+from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM
+from souverix.v1 import audit_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, Silence
+from tools.lab.waiting import DEADLINE_S
+
+COMMAND = (sys.executable, "-m", "souverix.cli.main")
+NO_VARIABLES: MappingProxyType[str, str] = MappingProxyType({})
+
+
+def real_run(
+    *arguments: str, environment: MappingProxyType[str, str] = NO_VARIABLES
+) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [*COMMAND, *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=DEADLINE_S,
+        env={**os.environ, **environment},
+    )
+
+
+LOADED = """
+import sys
+from souverix.cli.main import run
+run(sys.argv[1:])
+print(*sys.modules, file=sys.stderr)
+"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "needless"),
+    [
+        (("--help",), {"cryptography", "google", "grpc", "rich", "souverix.v1", "yaml"}),
+        (("get", "nodes", "--help"), {"cryptography", "yaml"}),
+    ],
+)
+def test_libraries_are_loaded_when_they_are_used(
+    arguments: tuple[str, ...], needless: set[str]
+) -> None:
+    ran = subprocess.run(
+        [sys.executable, "-c", LOADED, *arguments],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=DEADLINE_S,
+    )
+    loaded = set(ran.stderr.split())
+    assert "click" in loaded
+    assert not loaded & needless
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_completion_scripts_call_the_program_back(shell: str) -> None:
+    ran = real_run("completion", shell)
+    assert ran.returncode == ExitCode.OK
+    assert COMPLETION_VARIABLE in ran.stdout
+    assert PROGRAM in ran.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "offered"),
+    [
+        ("souverixctl fed", {"federation"}),
+        ("souverixctl get no", {"nodes"}),
+        ("souverixctl set lifecycle n1 quar", {"quarantine"}),
+        ("souverixctl get nodes -o y", {"yaml"}),
+    ],
+)
+def test_bash_completion_offers_what_fits(words: str, offered: set[str]) -> None:
+    ran = real_run(
+        environment=MappingProxyType(
+            {
+                COMPLETION_VARIABLE: "bash_complete",
+                "COMP_WORDS": words,
+                "COMP_CWORD": str(len(words.split()) - 1),
+            }
+        )
+    )
+    assert {line.partition(",")[2] for line in ran.stdout.splitlines()} == offered
+
+
+def test_the_bash_script_is_valid_bash() -> None:
+    script = real_run("completion", "bash").stdout
+    checked = subprocess.run(
+        ["bash", "-n"],
+        input=script,
+        text=True,
+        capture_output=True,
+        check=False,
+        timeout=DEADLINE_S,
+    )
+    assert checked.returncode == 0, checked.stderr
+
+
+async def test_an_interrupted_watch_ends_quietly(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(controller="c1"))
+    bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
+    controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
+    process = await asyncio.create_subprocess_exec(
+        *COMMAND, "get", "audit", "-w", "--server", await serve(controller),
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    if process.stdout is None or process.stderr is None:
+        raise AssertionError("both are pipes")
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            await process.stdout.readuntil(b"c1")
+            process.send_signal(signal.SIGINT)
+            errors = await process.stderr.read()
+            assert await process.wait() == ExitCode.INTERRUPTED
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert errors.decode().splitlines()[1:] == ["", "interrupted"]
+
+
+def test_a_reader_that_is_gone_ends_the_run_without_a_traceback() -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    try:
+        ran = subprocess.run(
+            [*COMMAND, "--version"],
+            stdout=writer,
+            stderr=subprocess.PIPE,
+            check=False,
+            timeout=DEADLINE_S,
+        )
+    finally:
+        os.close(writer)
+    assert ran.returncode == ExitCode.FAILED
+    assert ran.stderr == b""

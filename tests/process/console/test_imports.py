@@ -1,0 +1,11 @@
+"""The console does not import the command line at startup."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+
+def test_the_console_starts_without_the_commands() -> None:
+    code = "import sys, souverix.console.routes; sys.exit('souverix.cli.verbs' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

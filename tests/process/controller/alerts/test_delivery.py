@@ -1,0 +1,277 @@
+"""Webhooks and audit entries over real connections: the receiver is away, the master changes, and nothing is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.receivers import AuditReceiverSection, WebhookSection
+from controller.config.sections import ConfigError
+from controller.features.alerts import audit_export, webhooks
+from controller.features.alerts.audit_export import AuditExport
+from controller.features.alerts.receivers import Export
+from controller.features.alerts.webhooks import Webhook, read_secrets
+from controller.features.attention.feed import AttentionFeed
+from controller.fleet.attention.signals import Signals
+from controller.fleet.audit.entries import write_audit
+from controller.scheduling.tasks import cancel_and_wait
+from federation.sync.backoff import Backoff
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import receivers_pb2
+from souverix.trust.identity import Kind
+from souverix.v1 import audit_pb2, connectivity_pb2
+from tests.certificates import CertificateTree
+from tests.federation_fixture import ROOT
+from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tests.unit.controller.features.attention.attention_steps import create, link
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
+from tools.lab.waiting import until
+
+DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
+LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
+
+
+@pytest.fixture(autouse=True)
+def _often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(webhooks, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(webhooks, "BACKOFF", Backoff(10, 50))
+    monkeypatch.setattr(audit_export, "BACKOFF", Backoff(10, 50))
+    monkeypatch.setattr(audit_export, "GATHER_S", 0.01)
+
+
+@pytest.fixture
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with root_served(tmp_path / "root") as served:
+        yield served
+
+
+@pytest.fixture
+def hook() -> Iterator[WebhookReceiver]:
+    with WebhookReceiver() as receiver:
+        yield receiver
+
+
+@contextlib.asynccontextmanager
+async def running(root: Controller, export: Export) -> AsyncIterator[None]:
+    """Sends as the master does. A new export after the block is like the next master's."""
+    task = asyncio.create_task(export.run(root.replica.journal()))
+    yield
+    assert not task.done(), task.exception()
+    await cancel_and_wait(task)
+
+
+# Webhooks.
+
+
+@contextlib.asynccontextmanager
+async def posting(
+    root: Controller, hook: WebhookReceiver, **settings: Any
+) -> AsyncIterator[Webhook]:
+    feed = AttentionFeed(root.replica, list, Signals())
+    file = root.replica.config.controller.data_dir / "secret"
+    file.write_text(SECRET_LINE)
+    section = WebhookSection("oncall", hook.url, file, delay_s=0.1, **settings)
+    webhook = Webhook(root.replica, feed, section)
+    feeding = asyncio.create_task(feed.run())
+    try:
+        async with running(root, webhook):
+            yield webhook
+    finally:
+        await cancel_and_wait(feeding)
+
+
+def types(hook: WebhookReceiver) -> list[str]:
+    """The types of the messages that a receiver accepted. It recognises repetitions by their ids."""
+    told = {id_: type_.removeprefix("attention.") for id_, type_, _ in hook.accepted}
+    return list(told.values())
+
+
+async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
+    root: Controller, hook: WebhookReceiver
+) -> None:
+    await create(root, "n1")
+    async with posting(root, hook):
+        await link(root, "n1", DISCONNECTED)
+        await until(lambda: types(hook) == ["began"])
+        await link(root, "n1", LIVE)
+        await until(lambda: types(hook) == ["began", "ended"])
+    began, ended = hook.bodies
+    assert (began["type"], began["controller"]) == ("attention.began", "global-control")
+    assert began["data"]["resource"] == "nodes/n1"
+    assert began["data"]["kind"] == "ATTENTION_KIND_NODE_DISCONNECTED"
+    assert ended["data"] == began["data"]
+
+
+async def test_the_next_master_repeats_nothing_and_tells_what_ended_meanwhile(
+    root: Controller, hook: WebhookReceiver
+) -> None:
+    await create(root, "n1", "n2")
+    await link(root, "n1", DISCONNECTED)
+    await link(root, "n2", DISCONNECTED)
+    async with posting(root, hook):
+        await until(lambda: types(hook) == ["began", "began"])
+    await link(root, "n1", LIVE)
+    async with posting(root, hook):
+        await until(lambda: types(hook) == ["began", "began", "ended"])
+        await link(root, "n2", LIVE)
+        await until(lambda: types(hook) == ["began", "began", "ended", "ended"])
+
+
+async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
+    root: Controller, hook: WebhookReceiver
+) -> None:
+    hook.status = 503
+    await create(root, "n1")
+    await link(root, "n1", DISCONNECTED)
+    async with posting(root, hook) as webhook:
+        await until(lambda: len(hook.bodies) > 2)
+        assert webhook.waits_s() > 0
+        hook.go_away()
+        await root.clock.advance(seconds=0.1)
+        hook.come_back()
+    async with posting(root, hook) as webhook:
+        hook.status = 200
+        await until(lambda: types(hook) == ["began"])
+        await until(lambda: webhook.waits_s() == 0)
+    assert len({str(body) for body in hook.bodies}) == 1
+
+
+async def test_a_refused_message_does_not_stop_others(
+    root: Controller, hook: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(root, "n1", "n2")
+    take = hook.take
+
+    def refuse_n1(headers: Any, body: bytes) -> int:
+        return 400 if b"nodes/n1" in body else take(headers, body)
+
+    monkeypatch.setattr(hook, "take", refuse_n1)
+    async with posting(root, hook) as webhook:
+        await link(root, "n1", DISCONNECTED)
+        await until(lambda: webhook.waits_s() > 0)
+        await link(root, "n2", DISCONNECTED)
+        await until(lambda: types(hook) == ["began"])
+        monkeypatch.setattr(webhooks, "MAX_REFUSED_MS", 0)
+        await until(lambda: webhook.waits_s() == 0)
+
+
+async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
+    root: Controller, hook: WebhookReceiver
+) -> None:
+    await create(root, "n1", "n2")
+    async with posting(root, hook, min_severity="high", kinds=("node-disconnected",)):
+        await link(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
+        await link(root, "n2", DISCONNECTED)
+        await until(lambda: types(hook) == ["began"])
+        await root.clock.advance(seconds=0.3)
+    assert [body["data"]["resource"] for body in hook.bodies] == ["nodes/n2"]
+
+
+def test_a_secret_that_is_none_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "secret"
+    for text, fault in (("", "empty"), ("whsec_???", "base64"), ("whsec_c2hvcnQ=", "24 bytes")):
+        path.write_text(text)
+        with pytest.raises(ValueError, match=fault):
+            read_secrets(path)
+    path.write_text(SECRET_LINE * 2)
+    assert len(read_secrets(path)) == 2
+
+
+# Audit entries.
+
+
+async def audit(root: Controller, *numbers: int) -> None:
+    """Writes audit entries, in one commit."""
+
+    def decide(proposal: Proposal) -> None:
+        for number in numbers:
+            record = audit_pb2.AuditRecord(
+                principal="user:alice", action="test", resource=f"{number}"
+            )
+            write_audit(proposal, record, domain=ROOT)
+
+    await root.replica.journal().submit(decide)
+
+
+def numbers(siem: SyslogReceiver) -> list[int]:
+    """The numbers of the test's entries, each once, in the order of their first arrival."""
+    entries = {each["id"]: each["record"] for each in siem.entries()}
+    return [int(each["resource"]) for each in entries.values() if each["action"] == "test"]
+
+
+async def position(root: Controller) -> int:
+    """The stored position of the receiver in the log."""
+    record = await root.replica.log.get_record(AuditExport.name)
+    return receivers_pb2.AuditPosition.FromString(record).next_offset
+
+
+def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditExport:
+    settings.setdefault("tls", False)
+    return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
+
+
+async def test_no_entry_is_missing_after_an_outage_and_a_change_of_masters(
+    root: Controller,
+) -> None:
+    await audit(root, 1, 2)
+    with SyslogReceiver() as siem:
+        async with running(root, exporting(root, siem)):
+            await until(lambda: numbers(siem) == [1, 2])
+            siem.go_away()
+            await audit(root, 3)
+            await audit(root, 4)
+        await audit(root, 5)
+        export = exporting(root, siem)
+        async with running(root, export):
+            await until(lambda: export.waits_s() > 0)
+            await audit(root, 6)
+            siem.come_back()
+            await until(lambda: numbers(siem) == [1, 2, 3, 4, 5, 6])
+            while await position(root) < root.replica.state.next_offset:  # noqa: ASYNC110 nobody tells
+                await asyncio.sleep(0.01)
+            assert export.waits_s() == 0
+        seen = len(siem.entries())
+        async with running(root, exporting(root, siem)):
+            await audit(root, 7)
+            await until(lambda: numbers(siem)[-1] == 7)
+        assert len(siem.entries()) == seen + 1, "what the receiver has is not sent again"
+
+
+async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: Controller) -> None:
+    await audit(root, *range(500))
+    with SyslogReceiver() as siem:
+        siem.deaths = 2
+        async with running(root, exporting(root, siem)):
+            await until(lambda: numbers(siem) == list(range(500)))
+        assert siem.deaths == 0
+
+
+async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
+    root: Controller, certificate_tree: CertificateTree
+) -> None:
+    await audit(root, 1)
+    files = certificate_tree.leaf("global", Kind.CONTROLLER, "siem")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    with SyslogReceiver(tls) as siem:
+        stranger = exporting(root, siem, tls=True)
+        async with running(root, stranger):
+            await until(lambda: stranger.waits_s() > 0.1)
+        assert siem.messages == []
+        async with running(root, exporting(root, siem, tls=True, ca=str(files.roots))):
+            await until(lambda: numbers(siem) == [1])
+            await audit(root, 2)
+            await until(lambda: numbers(siem) == [1, 2])
+
+
+def test_files_that_cannot_be_read_are_named_at_the_start(root: Controller) -> None:
+    settings = AuditReceiverSection("127.0.0.1:6514", ca="/nowhere.pem")
+    with pytest.raises(ConfigError, match="audit_receiver"):
+        AuditExport(root.replica, settings)

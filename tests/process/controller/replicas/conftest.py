@@ -1,0 +1,3 @@
+from tests.process.controller.replicas.replicated import replicas
+
+__all__ = ["replicas"]

@@ -1,0 +1,33 @@
+"""Every write that concerns replicas is audited."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from controller.app import FEATURES
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd_log import EtcdLog
+from souverix.v1 import replica_pb2
+from tests.etcd_process import EtcdProcess
+from tests.processes import ProcessStarter
+from tests.unit.controller.features.audit.auditor import (
+    OF_REPLICAS,
+    Auditor,
+)
+from tests.unit.controller.unlinked_federation import federation_in
+
+
+async def test_each_write_of_replicas_has_a_complete_entry(
+    tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
+) -> None:
+    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
+    etcd.start()
+    async with federation_in(tmp_path) as federation:
+        federation.features = FEATURES
+        top = await federation.start_root(
+            lambda: EtcdLog(Access(endpoints=[etcd.endpoint]), "/audit")
+        )
+        await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
+        check = Auditor(top.stub)
+        await check("DeleteReplica", "delete", "r2 ->", replica="r2")
+    assert check.checked == OF_REPLICAS

@@ -1,0 +1,168 @@
+"""What is not in the log outlasts the disk of a replica."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.eventlog.archive import archived_log
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.features.attention.probe import ProbeContext
+from controller.features.attention.probes.storage import probe_copies
+from controller.features.replicas import content
+from controller.fleet.attention.rules import Limits
+from controller.fleet.audit.entries import write_audit
+from controller.replica import compaction
+from controller.replica.owners import Owned
+from souverix.internal.v1 import content_pb2, content_pb2_grpc
+from souverix.payloads.errors import NoRoom
+from souverix.trust.channels import ClientTls
+from souverix.trust.documents import sha256_digest
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2, replica_pb2
+from tests.process.controller.replicas.replicated import SBOM, Replicas, joined, upload
+from tests.unit.controller.enrolling import DOMAIN
+from tools.lab.channels import open_channel
+from tools.lab.waiting import until
+
+
+async def test_what_was_acknowledged_outlasts_the_disk_of_the_master(replicas: Replicas) -> None:
+    second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
+    await replicas.in_step("r1")
+    stub = replicas.stubs["r1"]
+    assert not (await upload(stub, payload)).lacking_replicas
+    assert second.payloads.store.kept() == {sha256_digest(payload): len(payload)}
+    await stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
+    assert second.blobs.digests() == [sha256_digest(SBOM)]
+
+    await replicas.lose("r1")
+    await until(lambda: second.replica.is_master, "the fail-over")
+    stub = replicas.stubs["r2"]
+    request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(payload))
+    assert await joined(stub.DownloadPayload(request)) == payload
+    blob = node_pb2.DownloadBlobRequest(digest=sha256_digest(SBOM))
+    assert await joined(stub.DownloadBlob(blob)) == SBOM
+    for data in (payload, SBOM):
+        assert await second.blobs.owners.uploaded.of(sha256_digest(data)) == {DOMAIN}
+
+
+async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_back(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await replicas.start("r2")
+    await replicas.in_step("r1")
+    stub = replicas.stubs["r1"]
+    for data in (b"deleted", b"uploaded again"):
+        await upload(stub, data)
+    await replicas.stop("r2")
+    with monkeypatch.context() as patched:
+        patched.setattr("controller.replica.additions.SILENCE_S", 0)
+        for data in (b"deleted", b"uploaded again"):
+            await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
+        for data in (b"uploaded again", b"new"):
+            assert list((await upload(stub, data)).lacking_replicas) == ["r2"]
+    await replicas.hosts["r1"].blobs.put(sha256_digest(b"chunk"), b"chunk", "zone")
+    await replicas.stop("r1")  # It forgets its additions.
+
+    for name in ("r1", "r2"):
+        await replicas.start(name)
+    for name in ("r1", "r2"):
+        await replicas.in_step(name)
+    for host in replicas.hosts.values():
+        assert set(host.payloads.store.kept()) == set(
+            map(sha256_digest, (b"uploaded again", b"new"))
+        )
+        assert await host.blobs.get_owned(Owned("zone", sha256_digest(b"chunk"))) == b"chunk"
+
+
+async def test_a_full_replica_stops_no_upload_and_is_named(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise NoRoom("the disk is full")
+
+    def messages() -> list[str]:
+        context = ProbeContext(first.replica, list, first.signals, Limits(), 0)
+        return [each.message for each in probe_copies.run(context)]
+
+    first, second, stub = replicas.hosts["r1"], await replicas.start("r2"), replicas.stubs["r1"]
+    await replicas.in_step("r1")
+    monkeypatch.setattr(content, "NOTICE_AFTER_S", 0)
+    with monkeypatch.context() as patched:
+        patched.setattr(second.payloads.store, "make_room", refuse)
+        assert (await upload(stub, b"large")).lacking_replicas == {"r2": "the disk is full"}
+        listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
+        assert [each.lacks_content for each in listed.replicas] == ["", "the disk is full"]
+        assert messages() == ["replica r2 may lack blobs or payloads that r1 has: the disk is full"]
+    await until(lambda: not messages(), "the copy")
+    assert list(second.payloads.store.kept()) == [sha256_digest(b"large")]
+
+
+async def test_a_deletion_makes_room_at_a_replica_that_is_full(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
+    await replicas.in_step("r1")
+    monkeypatch.setattr(store, "_max_bytes", 5)
+    assert not (await upload(stub, b"old")).lacking_replicas
+    assert (await upload(stub, b"new")).lacking_replicas
+    await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(b"old")))
+    await until(lambda: list(store.kept()) == [sha256_digest(b"new")], "the copy")
+
+
+async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payloads(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    second = await replicas.start("r2")
+    await replicas.in_step("r1")
+    monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 0.9)
+    stub = replicas.stubs["r1"]
+    uploading = asyncio.ensure_future(
+        stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
+    )
+    await until(uploading.done, "the acknowledgement")
+    assert uploading.result().sbom.digest == sha256_digest(SBOM)
+    listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
+    assert [each.lacks_content for each in listed.replicas] == ["", "it does not ask for copies"]
+
+
+async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (archived_log, compaction):
+        monkeypatch.setattr(module, "SEGMENT_BYTES", 8192)
+    first = replicas.hosts["r1"].replica
+    assert isinstance(first.log, ArchivedLog)
+    log = first.log
+    for _ in range(30):
+        record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
+        await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
+    await until(lambda: len(log.only_archived()) > 1, "the compaction")
+    second = (await replicas.start("r2")).replica
+    await replicas.lose("r1")
+    await until(lambda: second.is_master, "the fail-over")
+    assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
+    assert (await second.log.read(0, 1))[0][0] == 0
+
+
+async def test_only_the_controller_itself_gets_content(replicas: Replicas) -> None:
+    federation, digest = replicas.federation, sha256_digest(b"chunk")
+    await replicas.hosts["r1"].blobs.put(digest, b"chunk")
+    replicas.hosts["r1"].replica.authorizer.enforced = False
+    for kind, name in ((Kind.CONTROLLER, "other"), (Kind.USER, "operator"), (Kind.NODE, "n1")):
+        own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, kind, name)).read()
+        tls = ClientTls.of(own, own.controller_name())
+        async with open_channel(federation.address(DOMAIN), (), tls) as channel:
+            stub: Any = content_pb2_grpc.ContentServiceStub(channel)
+            for call in (
+                stub.GetAdditions(content_pb2.GetAdditionsRequest(source="r1")),
+                stub.DownloadIndex(content_pb2.DownloadIndexRequest()),
+                stub.DownloadContent(content_pb2.DownloadContentRequest(chunk=digest)),
+            ):
+                assert await call.code() == grpc.StatusCode.PERMISSION_DENIED

@@ -1,0 +1,30 @@
+"""Imported advisory feeds survive a failover."""
+
+from __future__ import annotations
+
+import pytest
+from tests.unit.controller.features.replicas.replicated import Replicas, replicas  # noqa: F401
+
+from controller.features.advisories.feeds import distribution
+from controller.features.advisories.feeds.live import LiveFeeds
+from tests.feeds import import_at
+from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
+from tools.lab.waiting import until
+
+GO = flaw("G", 2, "Go")
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(distribution, "INTERVAL_S", 0.05)
+
+
+async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:  # noqa: F811
+    second = await replicas.start("r2")
+    await replicas.in_step("r1")
+    assert not (await import_at(replicas.stubs["r1"], archive(1, 3, GO))).lacking_replicas
+    await replicas.lose("r1")
+    expected = {"PyPI": (3, 1), "Go": (1, 2)}
+    assert summary(second.get(LiveFeeds).listed()) == expected
+    third = (await replicas.start("r3")).get(LiveFeeds)
+    await until(lambda: summary(third.listed()) == expected, "the copy at a new replica")

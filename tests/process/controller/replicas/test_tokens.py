@@ -1,0 +1,105 @@
+"""Tokens for replicas."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from io import BytesIO
+from typing import Any
+
+import pytest
+
+from controller.errors.exceptions import ServiceError
+from controller.features.enrollment import replicas as admitting
+from controller.features.enrollment.listener import EnrollmentListener
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from souverix.agent.v1 import join_pb2
+from souverix.formats.backup.layout import FILES, TRUST_BUNDLE
+from souverix.formats.backup.reader import BackupReader
+from souverix.trust.keys import EncryptionKey
+from souverix.v1 import enrollment_pb2
+from souverix.v1.trust_pb2 import TrustBundle
+from tests.process.controller.replicas.replicated import Replicas
+from tests.unit.controller.harness import as_caller
+from tests.unit.controller.single_controllers import refusal
+
+
+async def token_for(replicas: Replicas, name: str) -> Any:
+    spec: Any = {"kind": enrollment_pb2.ENROLLMENT_KIND_REPLICA, "name": name}
+    return await replicas.stubs["r1"].CreateJoinToken(
+        enrollment_pb2.CreateJoinTokenRequest(spec=spec)
+    )
+
+
+def request_with(token: Any, host: str) -> join_pb2.JoinReplicaRequest:
+    key = EncryptionKey.generate().public_key().public_bytes_raw()
+    return join_pb2.JoinReplicaRequest(
+        token=token.secret,
+        recipient_public_key=key,
+        host=host,
+        port=1,
+        enrollment_port=2,
+        member_port=3,
+    )
+
+
+def join(replicas: Replicas, request: join_pb2.JoinReplicaRequest) -> Any:
+    return replicas.hosts["r1"].get(EnrollmentListener).service.join_replica(request, as_caller())
+
+
+async def drained(replies: Any) -> int:
+    return sum([len(each.data) async for each in replies])
+
+
+async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) -> None:
+    token = await token_for(replicas, "r2")
+    request = request_with(token, "127.0.0.2")
+    assert await drained(join(replicas, request))
+    for taken in ("r1", "r2"):
+        assert f"delete replica {taken}" in (await refusal(token_for(replicas, taken)))[2]
+    async with aclosing(join(replicas, request)) as repeated:
+        await anext(repeated)
+        revoke = enrollment_pb2.RevokeJoinTokenRequest(name=token.token.name)
+        await replicas.stubs["r1"].RevokeJoinToken(revoke)
+        for replies in (repeated, join(replicas, request)):
+            with pytest.raises(EnrollmentRefused, match="taken back"):
+                await drained(replies)
+
+
+async def test_a_used_token_gives_no_keys_once_its_maker_has_lost_the_role(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
+    assert await drained(join(replicas, request))
+    monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
+    with pytest.raises(EnrollmentRefused, match="is no fleet-admin any more"):
+        await drained(join(replicas, request))
+
+
+async def test_the_answer_has_the_successions_of_the_root(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bundle, key = TrustBundle(roots=[b"new"]), EncryptionKey.generate()
+    request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
+    request.recipient_public_key = key.public_key().public_bytes_raw()
+    monkeypatch.setattr(replicas.hosts["r1"].authenticator, "trust_bundle", lambda: bundle)
+    answer = BytesIO(b"".join([each.data async for each in join(replicas, request)]))
+    files = {each.name: each.content(1 << 20) for each in BackupReader(answer, key).members()}
+    assert files[f"{FILES}{TRUST_BUNDLE}"] == bundle.SerializeToString()
+
+
+async def test_a_slow_reader_loses_its_turn(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow = request_with(await token_for(replicas, "r2"), "127.0.0.2")
+    other = request_with(await token_for(replicas, "r3"), "127.0.0.3")
+    async with aclosing(join(replicas, slow)) as replies:
+        await anext(replies)
+        with pytest.raises(ServiceError, match="another replica is joining"):
+            await drained(join(replicas, other))
+    with monkeypatch.context() as patched:
+        patched.setattr(admitting, "PATIENCE_S", 0)
+        replies = join(replicas, slow)
+        await anext(replies)
+    assert await drained(join(replicas, other))
+    with pytest.raises(ServiceError, match="too slowly"):
+        await drained(replies)

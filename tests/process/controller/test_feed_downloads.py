@@ -1,0 +1,74 @@
+"""Advisory feeds are downloaded over HTTP on a schedule."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from controller.config.advisories import AdvisoriesSection, AdvisorySourceSection
+from controller.features.advisories.feeds.live import LiveFeeds
+from controller.scheduling.steady_clock import utc_now
+from controller.telemetry.catalogue import FEED_AGE
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import audit_pb2
+from tests.advisories import affected, record
+from tests.unit.controller.features.advisories.feeds.feed_items import items_say
+from tests.unit.controller.features.advisories.feeds.invented import archive
+from tests.unit.controller.linked_federation import tree_in
+from tools.lab.waiting import until
+
+
+class Mirror:
+    """An HTTP server with one file."""
+
+    def __init__(self) -> None:
+        self.status, self.header, self.body = 404, "Server: test", b""
+        self.unchanged_count = 0
+
+    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            request = (await reader.readuntil(b"\r\n\r\n")).decode()
+            status, body, tag = self.status, self.body, f'"{len(self.body)}"'
+            if status == 200 and f"If-None-Match: {tag}" in request:
+                status, body, self.unchanged_count = 304, b"", self.unchanged_count + 1
+            lines = [f"HTTP/1.0 {status} X", f"ETag: {tag}", self.header, "", ""]
+            writer.write("\r\n".join(lines).encode() + body)
+
+
+async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_content(
+    tmp_path: Path,
+) -> None:
+    mirror = Mirror()
+    async with (
+        await asyncio.start_server(mirror.answer, "127.0.0.1") as server,
+        tree_in(tmp_path) as tree,
+    ):
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/all.zip?token=secret"
+        source = AdvisorySourceSection("pypi", url, interval_hours=0.1 / 3600)
+        top = tree.add("global")
+        top.config = replace(top.config, advisories=AdvisoriesSection(sources=(source,)))
+        await tree.start()
+        feeds = top.host.get(LiveFeeds)
+        await items_say(top, "source pypi: the server answers 404")
+        mirror.status, mirror.header = 302, "Location: http://mirror.invalid/all.zip"
+        await until(lambda: "without TLS" in str(feeds.problems), "the refusal")
+        mirror.header = "Location: /again"
+        await until(lambda: "redirects more" in str(feeds.problems), "the end of a loop")
+        mirror.status, mirror.body = 200, archive(1, 1)[:-9]
+        await until(lambda: "damaged" in str(feeds.problems), "the damage")
+        assert not feeds.current
+
+        mirror.body = archive(1, 1)
+        await until(lambda: mirror.unchanged_count, "a download that is spared")
+        await items_say(top, "PyPI ends on 2024-01-01")
+        request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
+        (entry,) = (await top.stub.ListAuditEntries(request)).entries
+        assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
+        assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
+        gauges = [each for read in top.host.gauge_readers for each in read() if each[0] is FEED_AGE]
+        assert [(each[1] > 365 * 86_400, each[2:]) for each in gauges] == [(True, ("PyPI",))]
+        new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
+        mirror.body = archive(1, 1, new)
+        await items_say(top)

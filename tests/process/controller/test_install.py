@@ -1,0 +1,164 @@
+"""`init`, `join` and `restore` run as root. Neither the service's user nor a replica's master gets root's rights."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from controller.app import assemble
+from controller.config.file import load_config
+from controller.config.service import service_of
+from controller.diagnosis.doctor import load_as_service
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.install import host, restore
+from controller.install.init import init_command
+from controller.install.replica import write_named_files
+from controller.install.users import issue_user_command
+from souverix.join.errors import JoinRefused
+from tools.lab.waiting import until
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another's rights")
+
+SERVICE = pwd.getpwnam("nobody")
+
+
+@pytest.fixture
+def root(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A directory that other users can reach, unlike `tmp_path`, on a host with a strict umask."""
+    monkeypatch.setattr(host, "SERVICE_USER", SERVICE.pw_name)
+    umask = os.umask(0o077)
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        yield Path(directory)
+    os.umask(umask)
+
+
+def init(root: Path, offline: str = "offline") -> Result:
+    words = ["global", "--trust-domain", "fleet.example", "--admin", "alice", "--host", "localhost"]
+    places = {"config-dir": "etc", "data-root": "lib", "backup-dir": "backups/souverix"}
+    for option, name in (*places.items(), ("offline-dir", offline)):
+        words += [f"--{option}", str(root / name)]
+    return CliRunner().invoke(init_command, [*words, "--no-start"])
+
+
+def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> None:
+    assert init(root).exit_code == 0
+    data_dir, settings = root / "lib/global", root / "etc/global.toml"
+    its = (root / "backups/souverix", data_dir, *data_dir.rglob("*"))
+    assert {each.stat().st_uid for each in its} == {SERVICE.pw_uid}
+    assert (settings.stat().st_uid, stat.S_IMODE(settings.stat().st_mode)) == (0, 0o640)
+    [loaded] = load_as_service(settings, service_of(settings))[1].findings
+    assert loaded.message.endswith("loaded as user nobody")
+
+
+def test_a_link_in_place_of_the_data_leads_root_nowhere(root: Path) -> None:
+    (root / "lib").mkdir()
+    os.chown(root / "lib", SERVICE.pw_uid, SERVICE.pw_gid)
+    (root / "of-root").mkdir()
+    (root / "lib/global").symlink_to(root / "of-root")
+    refused = init(root)
+    assert (refused.exit_code, "Permission denied" in refused.stderr) == (1, True)
+    assert ((root / "of-root").stat().st_uid, os.listdir(root / "of-root")) == (0, [])
+
+
+def test_the_keys_of_a_controller_that_has_run_are_never_replaced(root: Path) -> None:
+    assert init(root).exit_code == 0
+    data_dir = root / "lib/global"
+    keys = (data_dir / "keys/shared.json").read_bytes()
+    # It was started after an interrupted `init`, and has lost its settings since.
+    (data_dir / "unfinished").mkdir()
+    (data_dir / "witness.json").touch()
+    (root / "etc/global.toml").unlink()
+    assert "has the data of a controller" in init(root, "offline-2").stderr
+    assert (data_dir / "keys/shared.json").read_bytes() == keys
+
+
+def test_a_master_has_root_write_only_beside_the_settings(root: Path) -> None:
+    assert init(root).exit_code == 0
+    config = load_config(root / "etc/global.toml")
+
+    def write(name: str) -> Path:
+        named = replace(config, trust=replace(config.trust, bundle_key=str(root / name)))
+        write_named_files({"trust.bundle_key": b"key"}, named, root / "etc")
+        return root / name
+
+    (root / "etc/link").symlink_to(root)
+    for name in ("job", "cron/job", "etc/../job", "etc/link/job", "etc/proxy.env", "etc/node.toml"):
+        with pytest.raises(JoinRefused, match="copy it from another replica"):
+            write(name)
+        assert not (root / name).exists()
+    for file in map(write, ("etc/keys/bundle.pem", "lib/global/bundle.pem")):
+        assert not file.stat().st_mode & stat.S_IRWXO
+        with host.as_service():
+            assert file.read_bytes() == b"key"
+
+
+def test_the_service_can_read_the_certificate_that_it_must_audit(root: Path) -> None:
+    assert init(root).exit_code == 0
+    words = ["ida", "--config", str(root / "etc/global.toml"), "--out", str(root / "ida")]
+    assert CliRunner().invoke(issue_user_command, words).exit_code == 0
+    [left] = (root / "lib/global").glob("issued-user-*")
+    with host.as_service():
+        assert left.read_bytes()
+
+
+def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
+    assert init(root).exit_code == 0
+    settings, data_dir = root / "etc/global.toml", root / "lib/global"
+    (root / "lib").rename(root / "disk")
+    (root / "lib").symlink_to("disk")
+    assert service_of(settings).user_id == SERVICE.pw_uid
+    data_dir.rename(root / "away")
+    data_dir.symlink_to(root / "etc")
+    os.chown(data_dir, SERVICE.pw_uid, SERVICE.pw_gid, follow_symlinks=False)
+    assert service_of(settings).user_id == SERVICE.pw_uid
+
+
+def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def back_up() -> None:
+        config = load_config(settings)
+        listen = replace(config.listen, address="localhost:0", enrollment_address="")
+        async with assemble(replace(config, listen=listen)) as running:
+            running.start()
+            await until(lambda: running.replica.state.next_offset, "the genesis")
+            sources = BackupSources(
+                running.replica, running.blobs, running.payloads.store, settings
+            )
+            maker = BackupMaker(sources, None)
+            await maker.begin()
+            (root / "backup").write_bytes(b"".join([each async for each in maker.pieces()]))
+
+    assert init(root).exit_code == 0
+    settings, secret = root / "etc/global.toml", root / "etc/hook.secret"
+    secret.write_text("a" * 32)
+    hook = f'\n[[webhooks]]\nname = "a"\nurl = "https://localhost:1"\nsecret_file = "{secret}"\n'
+    settings.write_text(settings.read_text() + hook)
+    asyncio.run(back_up())
+    for lost in ("etc", "lib"):
+        shutil.rmtree(root / lost)
+
+    unit = {"LoadState": "loaded", "User": SERVICE.pw_name}
+    monkeypatch.setattr("souverix.diagnosis.service._properties_of", lambda _: unit)
+    monkeypatch.setattr("souverix.diagnosis.service.SETTINGS_DIRECTORY", root / "etc")
+    monkeypatch.setattr(restore, "DATA_ROOT", root / "lib")
+    [key] = (root / "offline").glob("backup-key*")
+    words = [root / "backup", "--config", settings, "--key-file", key]
+    restored = CliRunner().invoke(restore.restore_command, list(map(str, words)))
+    assert "next step: systemctl enable --now souverix-controller@global\n" in restored.output
+    assert {each.stat().st_uid for each in (root / "lib").rglob("*")} == {SERVICE.pw_uid}
+    assert {each.stat().st_uid for each in (root / "etc").iterdir()} == {0}
+    assert stat.S_IMODE(secret.stat().st_mode) == 0o640
+    [loaded] = load_as_service(settings, service_of(settings))[1].findings
+    assert loaded.message.endswith("loaded as user nobody")

@@ -1,0 +1,212 @@
+"""A controller fetches the keys of its OpenID provider, and goes on with them while it is cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from datetime import timedelta
+from pathlib import Path
+
+import grpc
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.oidc import OidcAuthenticator
+from controller.auth.provider_keys import FETCH_INTERVAL_S, MIN_PAUSE_S, FetchedKeys
+from controller.features.attention.probes.credentials import check_provider_keys
+from controller.fleet.attention.rules import Severity
+from controller.scheduling.tasks import cancel_and_wait
+from souverix.trust.tokens import MAX_KEYS_BYTES, ReloadedTokenKeys, TokenRules
+from tests.certificates import CertificateTree
+from tests.clock import Clock
+from tests.process.oidc_provider import OidcProvider
+from tests.tokens import AUDIENCE, PROVIDER
+from tools.lab.waiting import until
+
+
+class Site:
+    """A controller's authentication by the tokens of a provider."""
+
+    def __init__(self, provider: OidcProvider, keys: FetchedKeys | ReloadedTokenKeys) -> None:
+        self.provider = provider
+        rules = TokenRules(
+            PROVIDER, provider.issuer, AUDIENCE, "sub", "", timedelta(), timedelta(hours=1)
+        )
+        self.people = OidcAuthenticator(keys, rules, "region-a")
+
+    def answer(self, key_id: str = "k1") -> grpc.StatusCode:
+        token = self.provider.keys.token("alice", iss=self.provider.issuer, key_id=key_id)
+        try:
+            self.people.of_token(token)
+        except ClientRefused as refused:
+            return refused.code
+        return grpc.StatusCode.OK
+
+    def accepts(self, key_id: str = "k1") -> bool:
+        return self.answer(key_id) is grpc.StatusCode.OK
+
+    def items(self) -> list[tuple[Severity, str]]:
+        [signal] = self.people.signals()
+        return [(each.severity, each.message) for each in check_provider_keys(signal, "c", "d", 0)]
+
+
+@contextlib.asynccontextmanager
+async def running(provider: OidcProvider, data_dir: Path, ca: str = "") -> AsyncIterator[Site]:
+    site = Site(provider, FetchedKeys(provider.issuer, ca, data_dir))
+    task = asyncio.create_task(site.people.run())
+    try:
+        yield site
+    finally:
+        await cancel_and_wait(task)
+
+
+@pytest.fixture
+def provider() -> Iterator[OidcProvider]:
+    with OidcProvider("", {}) as started:
+        yield started
+
+
+def add_key(provider: OidcProvider, key_id: str) -> None:
+    provider.keys.add(key_id, ec.generate_private_key(ec.SECP256R1()), "ES256")
+
+
+async def test_a_new_key_is_fetched_for_its_first_token_and_the_caller_may_repeat(
+    provider: OidcProvider, tmp_path: Path, clock: Clock
+) -> None:
+    async with running(provider, tmp_path) as site:
+        await until(lambda: site.accepts() and list(tmp_path.glob("oidc-*")), "the first keys")
+        await clock.advance(seconds=MIN_PAUSE_S + 1)
+        add_key(provider, "k2")
+        assert site.answer("k2") is grpc.StatusCode.UNAVAILABLE
+        await until(lambda: site.accepts("k2"), "the new key")
+        assert not site.items()
+
+
+async def test_unknown_keys_cause_few_fetches(provider: OidcProvider, tmp_path: Path) -> None:
+    async with running(provider, tmp_path) as site:
+        await until(site.accepts, "the first keys")
+        add_key(provider, "k2")
+        await until(lambda: site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED, "the refusal")
+        for _ in range(20):
+            assert site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED
+            await asyncio.sleep(0)
+        assert not site.items()
+
+
+async def test_a_withdrawn_key_ends_by_itself(
+    provider: OidcProvider, tmp_path: Path, clock: Clock
+) -> None:
+    add_key(provider, "k2")
+    async with running(provider, tmp_path) as site:
+        await until(lambda: list(tmp_path.glob("oidc-*")), "the first keys")
+        token = provider.keys.token("alice", iss=provider.issuer, life=timedelta(hours=1))
+        assert site.people.of_token(token)
+        del provider.keys.keys["k1"]
+        await clock.advance(seconds=FETCH_INTERVAL_S - 5)
+        clock.block(seconds=6)
+
+        def is_refused() -> bool:
+            with contextlib.suppress(ClientRefused):
+                return not site.people.of_token(token)
+            return True
+
+        await until(is_refused, "the end of the key")
+
+
+async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Path) -> None:
+    with OidcProvider("", {}) as provider:
+        async with running(provider, tmp_path):
+            await until(lambda: list(tmp_path.glob("oidc-*")), "the copy")
+
+    async with running(provider, tmp_path) as site:
+        assert site.accepts()
+        [(severity, message)] = await until(site.items, "the item")
+        assert severity is Severity.LOW
+        assert "cannot be fetched, and the known keys stay in use" in message
+        add_key(provider, "k2")
+        assert site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED
+        assert site.items()[0][0] is Severity.HIGH
+    assert not FetchedKeys("https://another.example", "", tmp_path).current
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"issuer": "https://another.example"}, "calls itself"),
+        ({"jwks_uri": "http://192.0.2.1/keys"}, "without TLS"),
+        ({"jwks_uri": "https://127.0.0.1:99999/keys"}, "no valid port"),
+        ({"filler": "x" * MAX_KEYS_BYTES}, "more than"),
+    ],
+)
+async def test_an_answer_that_cannot_be_trusted_gives_no_keys(
+    provider: OidcProvider,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    changes: dict[str, str],
+    says: str,
+) -> None:
+    description = provider.description() | changes
+    monkeypatch.setattr(provider, "description", lambda: description)
+    async with running(provider, tmp_path) as site:
+        [(severity, message)] = await until(site.items, "the item")
+        assert severity is Severity.HIGH
+        assert says in message
+        assert not site.accepts()
+
+
+async def test_a_proxy_that_cannot_be_used_is_an_item_and_stops_nothing(
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", "ftp://gate.invalid")
+    monkeypatch.setenv("no_proxy", "")
+    async with running(provider, tmp_path) as site:
+        [(_, message)] = await until(site.items, "the item")
+        assert "cannot be fetched" in message
+
+
+@pytest.mark.parametrize("variable", ["all_proxy", "http_proxy"])
+async def test_a_socks_proxy_is_ignored(
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, "socks5://gate.invalid")
+    monkeypatch.setenv("no_proxy", "")
+    async with running(provider, tmp_path) as site:
+        await until(site.accepts, "the keys")
+
+
+async def test_a_private_authority_counts_only_if_it_is_named(
+    tmp_path: Path, certificate_tree: CertificateTree
+) -> None:
+    files = certificate_tree.controller("global")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate)
+    with OidcProvider("", {}, tls=tls) as provider:
+        async with running(provider, tmp_path) as site:
+            assert "CERTIFICATE_VERIFY_FAILED" in (await until(site.items, "the item"))[0][1]
+        async with running(provider, tmp_path, str(files.roots)) as site:
+            await until(site.accepts, "the keys")
+
+
+async def test_the_proxy_of_the_host_is_used(
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The provider also answers requests for a whole URL, as a proxy does.
+    monkeypatch.setenv("http_proxy", provider.issuer)
+    monkeypatch.setenv("no_proxy", "none.example")
+    provider.issuer = "http://127.0.0.2:9"
+    async with running(provider, tmp_path) as site:
+        await until(site.accepts, "the keys")
+
+
+def test_a_file_of_keys_is_reported_when_tokens_name_another_key(
+    provider: OidcProvider, tmp_path: Path
+) -> None:
+    site = Site(provider, ReloadedTokenKeys(provider.keys.write(tmp_path / "jwks.json")))
+    assert site.accepts()
+    assert not site.items()
+    add_key(provider, "k2")
+    assert site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED
+    assert "not in access.oidc.jwks" in site.items()[0][1]

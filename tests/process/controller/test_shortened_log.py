@@ -1,0 +1,56 @@
+"""A log from which old events are removed, even while it is backed up, is restored as one log."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+from pathlib import Path
+
+from controller.config.sections import LogSection
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.restoring import check, restore
+from controller.replica.blobs import BlobStore
+from controller.replica.configured_log import open_log
+from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.formats.backup.reader import BackupReader
+from souverix.payloads.files import PayloadStore
+from tests.unit.controller.replica.archive_steps import (
+    DAY_MS,
+    archived,
+    few_at_once,
+    kept,
+)
+from tests.unit.controller.replica.compacting import Compacting, master, small_segments
+
+__all__ = ["few_at_once", "master", "small_segments"]
+
+
+async def test_old_events_may_be_removed_during_a_backup(
+    master: Compacting,
+    tmp_path: Path,
+) -> None:
+    await archived(master, 150)
+    stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
+    backup = BackupMaker(BackupSources(master.replica, *stores, None))
+    manifest = await backup.begin()
+    pieces = backup.pieces()
+    file = await anext(pieces) + await anext(pieces)
+    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    file += b"".join([piece async for piece in pieces])
+
+    reader = BackupReader(io.BytesIO(file))
+    check(reader, lambda _: None)
+    own = master.replica.config
+    config = replace(
+        own,
+        controller=replace(own.controller, data_dir=tmp_path / "restored"),
+        log=LogSection(kind="sqlite"),
+    )
+    await restore(reader, config, lambda _: None)
+    async with open_log(config) as log:
+        await log.open(manifest.log_nonce)
+        offsets: list[int] = []
+        while page := await log.read(len(offsets), 1 << 20):
+            offsets += [offset for offset, _ in page]
+        assert offsets == list(range(manifest.commits))
+        assert any(segment.level for segment in log.segments)

@@ -1,0 +1,26 @@
+"""Signing requests time out while the signing thread is blocked, which the virtual clock cannot simulate."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from controller.pki import signing_queue
+from controller.pki.signing_queue import MAX_WAITING, SigningQueue
+
+
+async def test_only_so_many_wait_and_only_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(signing_queue, "MAX_WAIT_S", 0.01)
+    queue, back = SigningQueue(), threading.Event()
+    begun: list[bool] = []
+    calls = [queue.run(lambda: begun.append(back.wait())) for _ in range(MAX_WAITING + 1)]
+    *late, surplus = await asyncio.gather(*calls, return_exceptions=True)
+    monkeypatch.setattr(signing_queue, "MAX_WAIT_S", 60)
+    back.set()
+    assert all("has not signed within" in str(each) for each in late)
+    assert "calls wait for it" in str(surplus)
+    assert "too slow" in queue.problem
+    # Nothing more is signed for those who have given up.
+    assert await queue.run(len, begun) <= 1

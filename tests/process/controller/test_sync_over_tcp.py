@@ -1,0 +1,107 @@
+"""Sync sessions over TCP connections that stall or lose responses."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+import pytest
+from google.rpc import error_details_pb2
+from grpc_status import rpc_status
+
+from souverix.trust.documents import sha256_digest
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.sync.blob_steps import acknowledged, observe, store_of
+from tests.unit.controller.sync.conftest import tree as tree
+from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
+
+
+async def test_a_chunk_that_was_cut_off_is_continued_in_the_next_session(tree: Tree) -> None:
+    data = random.Random(1).randbytes(250_000)
+    host, _, port = tree.add("global").address.rpartition(":")
+    async with TcpProxy(host, int(port)) as link:
+        zone = tree.add("zone", "global", dial=link.endpoint)
+        await tree.start()
+        link.stall_after(150_000)
+        stream = await observe(zone, "n1", data)
+        path = tree["global"].links.path_of(zone.name)
+        await until(lambda: sum(path.incomplete.held.values()) > 100_000, "a part of the chunk")
+        link.cut()
+        before = link.request_bytes
+        link.heal()
+        await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
+        assert link.request_bytes - before < 180_000
+        assert await store_of(tree["global"]).get(sha256_digest(data)) == data
+
+
+def reason_of(error: grpc.aio.AioRpcError) -> str:
+    status = rpc_status.from_call(error)  # type: ignore[arg-type]
+    assert status is not None, error
+    info = error_details_pb2.ErrorInfo()
+    assert any(detail.Unpack(info) for detail in status.details)
+    return str(info.reason)
+
+
+@pytest.fixture
+async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
+    """A pair whose link a test can break."""
+    async with tree_in(tmp_path / "proxied") as tree:
+        tree.add("global")
+        port = int(tree["global"].address.rpartition(":")[2])
+        async with TcpProxy("127.0.0.1", port) as link:
+            tree.add("zone", "global", master="global-control", dial=link.endpoint)
+            await tree.start()
+            await until(tree["zone"].session_up, "the link")
+            yield tree, link
+            await tree.stop()
+
+
+async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it(
+    proxied: tuple[Tree, TcpProxy],
+) -> None:
+    tree, link = proxied
+    zone = tree["zone"]
+    link.swallow_replies()
+    writing = asyncio.create_task(zone.create_policy("zone", "lost-answer", request_id="r-1"))
+    await until(lambda: tree["global"].knows("zone", "lost-answer"), "the write at its master")
+    await until(lambda: link.swallowed_bytes, "an answer that is lost")
+    link.heal()
+    with pytest.raises(grpc.aio.AioRpcError) as lost:
+        await writing
+    assert lost.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert reason_of(lost.value) == "OUTCOME_UNKNOWN"
+    await until(zone.session_up, "the link again")
+    again = await zone.create_policy("zone", "lost-answer", request_id="r-1")
+    assert again.receipt.repeated_request
+
+
+async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tree) -> None:
+    tree.add("global")
+    port = int(tree["global"].address.rpartition(":")[2])
+    async with TcpProxy("127.0.0.1", port) as slow, TcpProxy("127.0.0.1", port) as quick:
+        zone_plan = tree.add("zone", "global", dial=slow.endpoint)
+        await tree.start()
+        top, zone = tree["global"], tree["zone"]
+        await until(zone.session_up, "the first session")
+        slow.stall()
+        for number in range(20):
+            await zone.create_policy("zone", f"held-{number}")
+        # The child gives the stalled connection up and comes by another way.
+        await zone.stop()
+        parent = zone_plan.config.parent
+        assert parent is not None
+        object.__setattr__(parent, "addresses", (quick.endpoint,))
+        await zone.start()
+        await until(lambda: top.knows("zone", "held-19"), "all writes by the new connection")
+        before = {s: h.chain_hash for s, h in top.replica.state.streams.items()}
+        slow.heal()
+        await zone.create_policy("zone", "after")
+        await until(lambda: top.knows("zone", "after"), "a write after the late ones")
+        await until(lambda: slow.connections == 0, "the end of the old connection")
+        assert top.replica.state.streams.keys() >= before.keys()
+        assert not top.replica.state.evidence
+        await tree.stop()

@@ -1,0 +1,311 @@
+"""What the product relies on in a TPM, shown with swtpm. tpm2-tools and swtpm_setup give a second opinion."""
+
+import hashlib
+import os
+import select
+import shutil
+import struct
+import subprocess
+import threading
+import tty
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from souverix.tpm import templates
+from souverix.tpm.connection import Capability, Command, connected
+from souverix.tpm.credentials import make_credential
+from souverix.tpm.device import MAX_WAITING_CALLS, Tpm
+from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmRefusedError, TpmUnavailableError
+from souverix.tpm.keys import NodeKeys
+from souverix.tpm.structures import (
+    CERTIFICATION,
+    FIXED,
+    Attest,
+    Attribute,
+    KeyKind,
+    Public,
+    verified_attest,
+)
+from souverix.tpm.templates import ENDORSEMENT_PROFILES
+from tools.lab.swtpm import Swtpm
+from tools.lab.waiting import DEADLINE_S
+
+NewTpm = Callable[..., Swtpm]
+ECDSA = ec.ECDSA(hashes.SHA256())
+NONCE = bytes(range(32))
+LOCKOUT_COUNTER = 0x20E
+
+
+def run(*command: str | Path) -> bytes:
+    if not shutil.which(command[0]):
+        pytest.skip(f"{command[0]} is not installed")
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
+
+
+def tool(swtpm: Swtpm, name: str, *arguments: str | Path) -> bytes:
+    return run(f"tpm2_{name}", f"--tcti=swtpm:path={swtpm.path}", *arguments)
+
+
+def quoted(keys: NodeKeys, bank: str = "sha256") -> Attest:
+    signed = keys.tpm.quote(keys.attestation.wrapped, {bank: range(24)}, NONCE)
+    return verified_attest(keys.attestation.public, *signed)
+
+
+def use_all(keys: NodeKeys) -> None:
+    """Runs each operation of a node, and checks its result."""
+    tpm, attestation = keys.tpm, keys.attestation
+    for endorsement in tpm.endorsement_keys():
+        credential = make_credential(endorsement.public, attestation.public.name, NONCE)
+        assert tpm.activate(endorsement, attestation.wrapped, *credential) == NONCE
+    signed = tpm.certify(keys.tls.wrapped, attestation.wrapped, NONCE)
+    stated = verified_attest(attestation.public, *signed)
+    assert (stated.type, stated.certified_name) == (CERTIFICATION, keys.tls.public.name)
+    assert stated.extra_data == quoted(keys).extra_data == NONCE
+    keys.tls.public_key().verify(keys.tls.sign(b"text", ECDSA), b"text", ECDSA)
+    peer = ec.generate_private_key(ec.SECP256R1())
+    shared = peer.exchange(ec.ECDH(), keys.secrets.public_key())
+    assert keys.secrets.exchange(ec.ECDH(), peer.public_key()) == shared
+
+
+def wrong_passwords(swtpm: Swtpm) -> int:
+    with connected(swtpm.path, DEADLINE_S) as connection:
+        return int.from_bytes(
+            connection.capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).rest()[-4:]
+        )
+
+
+def test_no_power_cut_counts_as_a_wrong_password(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm(endorsement_keys=tuple(ENDORSEMENT_PROFILES))
+    keys = NodeKeys.create(swtpm.tpm)
+    assert list(keys.endorsement_fingerprints) == swtpm.fingerprints
+    first = quoted(keys).counters
+    for _ in range(10):
+        use_all(keys)
+        swtpm.power_cut()
+    assert wrong_passwords(swtpm) == 0
+    assert quoted(keys).counters.reset == first.reset + 10
+
+
+def test_three_power_cuts_lock_out_a_usual_key_but_not_ours(
+    new_tpm: NewTpm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swtpm = new_tpm(endorsement_keys=("p256", "p384"))
+    ours = NodeKeys.create(swtpm.tpm)
+    monkeypatch.setattr(templates, "_OWN", FIXED | Attribute.USER_WITH_AUTH)
+    usual = swtpm.tpm.create(KeyKind.SIGNING)
+    for _ in range(3):
+        swtpm.tpm.sign(usual, NONCE)
+        swtpm.power_cut()
+    assert wrong_passwords(swtpm) == 3
+    with pytest.raises(TpmRefusedError, match="locked after wrong passwords"):
+        swtpm.tpm.sign(usual, NONCE)
+    use_all(ours)
+
+
+@pytest.mark.parametrize("kind", ENDORSEMENT_PROFILES)
+def test_a_credential_needs_its_attestation_key(new_tpm: NewTpm, kind: str) -> None:
+    tpm = new_tpm(endorsement_keys=[kind]).tpm
+    [endorsement] = tpm.endorsement_keys()
+    named, other = tpm.create(KeyKind.ATTESTATION), tpm.create(KeyKind.ATTESTATION)
+    with pytest.raises(TpmRefusedError, match="ACTIVATE_CREDENTIAL"):
+        tpm.activate(
+            endorsement, other, *make_credential(endorsement.public, named.public.name, NONCE)
+        )
+
+
+def test_a_credential_needs_its_tpm(new_tpm: NewTpm) -> None:
+    tpm = new_tpm().tpm
+    [own], [other] = tpm.endorsement_keys(), new_tpm().tpm.endorsement_keys()
+    key = tpm.create(KeyKind.ATTESTATION)
+    with pytest.raises(TpmRefusedError, match="ACTIVATE_CREDENTIAL"):
+        tpm.activate(own, key, *make_credential(other.public, key.public.name, NONCE))
+
+
+def test_an_attestation_key_signs_no_digest_from_outside(new_tpm: NewTpm) -> None:
+    with pytest.raises(TpmRefusedError, match="SIGN"):
+        NodeKeys.create(new_tpm().tpm).attestation.sign(b"\xffTCG", ECDSA)
+
+
+def test_a_stopped_a_cleared_and_another_tpm_are_told_apart(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm()
+    keys, endorsement = NodeKeys.create(swtpm.tpm), swtpm.tpm.endorsement_keys()
+    swtpm.stop()
+    with pytest.raises(TpmUnavailableError):
+        keys.check()
+    swtpm.start()
+    keys.check()
+
+    swtpm.clear()
+    with pytest.raises(TpmClearedError):
+        keys.check()
+    assert swtpm.tpm.endorsement_keys() == endorsement
+    new = NodeKeys.create(swtpm.tpm)
+    use_all(new)
+    assert quoted(new).counters[:2] == (0, 0)  # and so they are not masked
+
+    swtpm.replace()
+    with pytest.raises(OtherTpmError):
+        new.check()
+
+
+def test_a_cloned_tpm_has_the_keys_and_shows_by_its_counters(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm()
+    keys = NodeKeys.create(swtpm.tpm)
+    with swtpm.clone() as clone:
+        assert quoted(NodeKeys.from_pem(keys.to_pem(), clone.tpm)).counters > quoted(keys).counters
+
+
+def test_stored_keys_are_read_without_the_tpm_and_damage_shows(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm()
+    keys = NodeKeys.create(swtpm.tpm)
+    swtpm.stop()
+    text = b"before\n" + keys.to_pem() + b"after\n"
+    assert NodeKeys.from_pem(text) == keys
+    assert NodeKeys.from_pem(text).tpm.path == swtpm.path
+    lines = text.splitlines(keepends=True)
+    lines[-5] = lines[-5].swapcase()
+    with pytest.raises(ValueError, match="damaged"):
+        NodeKeys.from_pem(b"".join(lines))
+
+
+def test_a_quote_covers_the_pcrs_and_nothing_of_an_inactive_bank(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm(banks=["sha384"])
+    swtpm.extend(9, b"e" * 48, "sha384")
+    keys = NodeKeys.create(swtpm.tpm)
+    values = swtpm.tpm.read_pcrs({"sha256": range(24), "sha384": range(24)})
+    assert (swtpm.tpm.active_banks(), values["sha256"]) == (["sha384"], {})
+    assert values["sha384"][9] == hashlib.sha384(bytes(48) + b"e" * 48).digest()
+    assert (
+        quoted(keys, "sha384").digest
+        == hashlib.sha256(b"".join(values["sha384"].values())).digest()
+    )
+    inactive = quoted(keys)
+    assert (inactive.selection, inactive.digest) == ({"sha256": ()}, hashlib.sha256().digest())
+
+
+def test_tpm2_tools_accept_our_quote(new_tpm: NewTpm, tmp_path: Path) -> None:
+    key = NodeKeys.create(new_tpm().tpm).attestation
+    attest, signature = key.tpm.quote(key.wrapped, {"sha256": (0, 7)}, NONCE)
+    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    files = {"public": public, "message": attest, "signature": signature}
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    run("tpm2_checkquote", *(f"--{name}={tmp_path / name}" for name in files), "-q", NONCE.hex())
+    printed = run("tpm2_print", "-t", "TPMS_ATTEST", tmp_path / "message").decode()
+    counters = verified_attest(key.public, attest, signature).counters
+    assert f"clock: {counters.clock_ms}\n  resetCount: {counters.reset}\n" in printed
+    assert "pcrSelect: 810000" in printed
+
+
+def test_we_derive_the_endorsement_keys_that_others_do(new_tpm: NewTpm, tmp_path: Path) -> None:
+    run("swtpm_setup", "--tpm2", "--tpmstate", tmp_path, "--createek")
+    swtpm = new_tpm(state=tmp_path)
+    tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
+    with connected(swtpm.path, DEADLINE_S) as connection:
+        theirs = [
+            Public.parse(connection.public(each.handle)) for each in ENDORSEMENT_PROFILES.values()
+        ]
+    swtpm.clear()
+    assert tool(swtpm, "getcap", "handles-persistent") == b""
+    assert [key.public for key in swtpm.tpm.endorsement_keys()] == theirs
+
+
+def test_a_long_certificate_is_read_in_parts_and_without_padding(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm(endorsement_keys=())
+    sequence = b"\x30\x82" + (1506).to_bytes(2) + bytes(range(251)) * 6
+    swtpm.store(ENDORSEMENT_PROFILES["p256"].certificate_index, sequence.ljust(1600, b"\xff"))
+    assert [key.certificate for key in swtpm.tpm.endorsement_keys()] == [sequence]
+
+
+def test_only_a_password_of_the_endorsement_hierarchy_hinders_and_its_cure_works(
+    new_tpm: NewTpm,
+) -> None:
+    swtpm = new_tpm()
+    for hierarchy in ("owner", "lockout", "endorsement"):
+        tool(swtpm, "changeauth", "-c", hierarchy, "word")
+    with pytest.raises(TpmUnavailableError, match="tpm2_changeauth -c endorsement -p PASSWORD"):
+        NodeKeys.create(swtpm.tpm)
+    tool(swtpm, "changeauth", "-c", "endorsement", "-p", "word")
+    use_all(NodeKeys.create(swtpm.tpm))
+
+
+def test_what_others_left_loaded_is_removed_and_we_leave_nothing(
+    new_tpm: NewTpm, tmp_path: Path
+) -> None:
+    swtpm = new_tpm()
+    for _ in range(3):
+        tool(swtpm, "createprimary", "-G", "ecc", "-c", tmp_path / "context")
+    assert len(tool(swtpm, "getcap", "handles-transient").splitlines()) == 3
+    use_all(NodeKeys.create(swtpm.tpm))
+    for kind in ("transient", "loaded-session"):
+        assert tool(swtpm, "getcap", f"handles-{kind}") == b""
+
+
+def test_users_who_know_nothing_of_each_other_share_a_tpm(new_tpm: NewTpm) -> None:
+    path = new_tpm().path
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(lambda _: use_all(NodeKeys.create(Tpm(path, DEADLINE_S))), range(6)))
+
+
+async def test_it_never_blocks_an_event_loop(new_tpm: NewTpm) -> None:
+    tpm = new_tpm().tpm
+    with pytest.raises(RuntimeError, match="event loop"):
+        tpm.active_banks()
+    assert "sha256" in await tpm.run(tpm.active_banks)
+
+
+def test_only_so_many_calls_wait() -> None:
+    tpm, go_on = Tpm("none"), threading.Event()
+    *accepted, refused = [tpm.submit(go_on.wait) for _ in range(MAX_WAITING_CALLS + 1)]
+    assert accepted.pop(1).cancel()
+    go_on.set()
+    assert isinstance(refused.exception(), TpmUnavailableError)
+    assert all(each.result() for each in accepted)
+    assert tpm.submit(go_on.wait).result()
+
+
+def test_waiting_for_a_tpm_ends(new_tpm: NewTpm) -> None:
+    swtpm = new_tpm()
+    with (
+        connected(swtpm.path, DEADLINE_S),
+        pytest.raises(TpmUnavailableError, match="not answered"),
+    ):
+        Tpm(swtpm.path, timeout_s=0.05).active_banks()
+    assert swtpm.tpm.active_banks()
+
+
+def test_a_character_device_is_asked_again_while_it_is_not_ready() -> None:
+    """A raw terminal stands for the device, and this test for the TPM: swtpm is always ready."""
+    far, near = os.openpty()
+    tty.setraw(near)
+    no_handles, one_bank = bytes(9), bytes(8) + b"\1\0\x0b\3\xff\xff\xff"
+    not_ready = [(code, b"") for code in (0x908, 0x90A, 0x922)]
+    tpm = Tpm(os.ttyname(near), DEADLINE_S)
+    banks = tpm.submit(tpm.active_banks)
+    with open(far, "r+b", buffering=0) as device, open(near, "rb"):
+        for code, body in [
+            *[(0, no_handles)] * 2,
+            *not_ready,
+            (0, one_bank),
+            *[(0, no_handles)] * 2,
+        ]:
+            assert select.select([device], [], [], DEADLINE_S)[0]
+            assert device.read(4096)[6:10] == Command.GET_CAPABILITY.to_bytes(4)
+            device.write(struct.pack(">HII", 0x8001, 10 + len(body), code) + body)
+        assert banks.result() == ["sha256"]
+
+
+def test_a_wrong_path_is_named_and_not_written_to(tmp_path: Path) -> None:
+    tpm = Tpm(tmp_path / "file")
+    with pytest.raises(TpmUnavailableError, match="there is no TPM at"):
+        tpm.active_banks()
+    tpm.path.write_text("mine")
+    with pytest.raises(TpmUnavailableError, match="neither a character device nor a socket"):
+        tpm.active_banks()
+    assert tpm.path.read_text() == "mine"

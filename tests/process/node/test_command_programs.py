@@ -1,0 +1,55 @@
+"""Commands that run programs on the node: scripts and journalctl."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from souverix.node.work.collected_logs import CollectedLogs
+from souverix.node.work.scripts import MAX_OUTPUT_BYTES
+from souverix.v1 import command_pb2
+from tests.unit.node.command_desk import Desk
+from tests.unit.node.command_desk import desk as desk
+from tests.unit.node.made_up import command
+
+
+async def test_an_allowed_script_runs_once_and_its_output_is_the_answer(desk: Desk) -> None:
+    desk.script.write_text('#!/bin/sh\necho run >>runs\nseq 9999\necho "cleaned by $1"\n')
+    desk.script.chmod(0o700)
+    frame = command("c", run_script=command_pb2.RunScript(script="clean"))
+    result = await desk.result_of(frame)
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
+    output = str(result.output["output"])
+    assert output.endswith("9999\ncleaned by clean")
+    assert len(output) <= MAX_OUTPUT_BYTES
+    assert await desk.result_of(frame) == result
+    assert (desk.script.parent / "scripts" / "runs").read_text() == "run\n"
+
+
+async def test_a_failed_script_says_why(desk: Desk) -> None:
+    desk.script.write_text("#!/bin/sh\necho the disk is gone\nexit 3\n")
+    desk.script.chmod(0o700)
+    result = await desk.result_of(command("c", run_script=command_pb2.RunScript(script="clean")))
+    assert result.state == command_pb2.DELIVERY_STATE_FAILED
+    assert result.error_message == "clean failed: the disk is gone"
+
+
+def test_logs_come_from_the_journal_too_and_say_why_they_are_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journalctl = tmp_path / "journalctl"
+    journalctl.write_text('#!/bin/sh\necho "journal of $2"\n')
+    journalctl.chmod(0o700)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    logs = CollectedLogs(["gateway.service", "/nowhere/log"], tmp_path)
+    archive = b"".join(logs.collect().chunks.values())
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        found = {entry.name: tar.extractfile(entry) for entry in tar}
+        assert {name: file.read() for name, file in found.items() if file} == {
+            "gateway.service": b"journal of gateway.service\n",
+            "nowhere/log": b"/nowhere/log cannot be read: No such file or directory\n",
+        }

@@ -1,0 +1,33 @@
+"""The agent finds its own TCP connections to a controller."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+import pytest
+
+from souverix.node.link.uplink import Segments, connections_to
+
+
+@pytest.mark.parametrize(
+    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
+)
+def test_connections_to_a_controller_are_found_and_no_others(
+    family: socket.AddressFamily, host: str
+) -> None:
+    with (
+        socket.create_server((host, 0), family=family) as controller,
+        socket.create_server((host, 0), family=family) as other,
+        socket.create_connection(controller.getsockname()[:2]) as link,
+        socket.create_connection(other.getsockname()[:2]),
+        controller.accept()[0] as accepted,
+    ):
+        for _ in range(5):
+            link.sendall(b"heartbeat")
+            accepted.recv(100)
+        files = os.listdir("/proc/self/fd")
+        [(names, counted)] = connections_to([f"controller:{controller.getsockname()[1]}"]).items()
+        assert os.listdir("/proc/self/fd") == files
+        assert names == (link.getsockname(), link.getpeername())
+        assert counted == Segments(5, 0)

@@ -1,0 +1,137 @@
+"""The socket for events, with the agent and the command as they are used."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket as sockets
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from souverix.node.main import main
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import Database
+from souverix.node.work import event_socket
+from souverix.node.work.event_socket import MAX_CONNECTIONS, MAX_LINE_BYTES
+from tests.unit.node.made_up import NODE, running_agent
+from tests.unit.node.scripted_controller import ScriptedController, serving
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+async def socket(tmp_path: Path) -> AsyncIterator[str]:
+    """The socket of an agent whose controller is not there."""
+    path = tmp_path / "events.sock"
+    async with running_agent(tmp_path / "state", "127.0.0.1:1", event_socket=str(path)):
+        await until(path.exists)
+        yield str(path)
+
+
+async def observe(socket: str, *arguments: str) -> Result:
+    command = ["observe", "--socket", socket, *arguments]
+    return await asyncio.to_thread(CliRunner().invoke, main, command)
+
+
+async def answers(socket: str, *lines: str | bytes) -> list[str]:
+    """Sends lines over one connection, and returns the answers."""
+    reader, writer = await asyncio.open_unix_connection(socket)
+    for line in lines:
+        writer.write((line if isinstance(line, bytes) else line.encode()) + b"\n")
+    writer.write_eof()
+    told = (await reader.read()).decode().splitlines()
+    writer.close()
+    await writer.wait_closed()
+    return told
+
+
+async def test_a_script_tells_an_event_that_reaches_the_controller(tmp_path: Path) -> None:
+    controller = ScriptedController()
+    path = tmp_path / "events.sock"
+    async with (
+        serving(controller),
+        running_agent(tmp_path / "state", controller.address, event_socket=str(path)),
+    ):
+        await until(path.exists)
+        ran = await observe(
+            str(path), "backup_failed", "no space left", "--program", "backup", "--severity", "error",
+            "--value", "size_gb=3",
+        )  # fmt: skip
+        assert (ran.exit_code, ran.output) == (0, "")
+        refused = await observe(str(path), "backup failed", "--program", "backup")
+        assert refused.exit_code == 1
+        assert "souverix-node: type must be" in refused.stderr
+        await until(lambda: any(each.HasField("local_event") for each in controller.reports))
+    [told] = [each.local_event for each in controller.reports if each.HasField("local_event")]
+    assert (told.program, told.type, told.text) == ("backup", "backup_failed", "no space left")
+    assert dict(told.values) == {"size_gb": "3"}
+
+
+async def test_an_invalid_line_gets_its_error_and_loses_no_other(socket: str) -> None:
+    good = json.dumps({"program": "cron", "type": "ran"})
+    wrong = {
+        "{": "not JSON",
+        "[" * 10_000: "not JSON",
+        "[]": "a JSON object",
+        "{}": "program must be",
+        '{"program": "cron", "type": "ran", "severity": ["error"]}': "severity must be one of info",
+        '{"program": "cron", "type": "ran", "severe": 1}': "severe",
+        '{"program": "cron", "type": "ran", "text": "\\ud800"}': "",
+        '{"program": "cron", "type": "ran", "event_time": "2027-01-15T08:00:00Z"}': "sets the time",
+    }
+    told = await answers(socket, good, *wrong, good)
+    assert told[0] == told[-1] == "ok"
+    assert len(told) == len(wrong) + 2
+    for answer, problem in zip(told[1:-1], wrong.values(), strict=True):
+        assert answer.startswith("error: ")
+        assert problem in answer
+    assert "at most" in (await answers(socket, b"x" * (MAX_LINE_BYTES + 1)))[0]
+
+
+async def test_connections_are_limited(socket: str) -> None:
+    held = [await asyncio.open_unix_connection(socket) for _ in range(MAX_CONNECTIONS)]
+    ran = await observe(socket, "ran", "--program", "cron")
+    assert "too many programs are connected" in ran.stderr
+    for _, writer in held:
+        writer.close()
+        await writer.wait_closed()
+
+
+async def test_without_an_agent_the_command_says_so(tmp_path: Path) -> None:
+    ran = await observe(str(tmp_path / "events.sock"), "ran", "--program", "cron")
+    assert ran.exit_code == 1
+    assert "no agent answers at" in ran.stderr
+    assert "--socket" in ran.stderr
+
+
+async def test_an_agent_runs_without_a_socket_that_cannot_be_opened(tmp_path: Path) -> None:
+    def waiting(store: Database) -> int:
+        return Backlog(store, Identity(store, NODE)).waiting
+
+    missing = str(tmp_path / "missing" / "events.sock")
+    async with running_agent(tmp_path / "state", "127.0.0.1:1", event_socket=missing) as store:
+        await until(lambda: waiting(store) == 2)
+
+
+async def test_a_program_that_reads_no_answers_is_cut_off(
+    socket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(event_socket, "REFUSAL_PAUSE_S", 0)
+    monkeypatch.setattr(event_socket, "MAX_IDLE_S", 0.5)
+    with sockets.socket(sockets.AF_UNIX) as connection:
+        connection.connect(socket)
+        connection.setblocking(False)
+
+        def is_cut() -> bool:
+            try:
+                connection.send(b"no event\n" * 1_000)
+            except BlockingIOError:
+                return False
+            except (BrokenPipeError, ConnectionResetError):
+                return True
+            return False
+
+        await until(is_cut)

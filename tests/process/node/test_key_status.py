@@ -1,0 +1,50 @@
+"""`status` and `doctor` tell where a node's keys are, and what is wrong with them."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from souverix.diagnosis.findings import Outcome
+from souverix.join.pending_key import TPM_KEYS_FILE
+from souverix.node.key_status import key_finding
+from souverix.node.link.link_status import LinkStatus
+from souverix.node.link.status_socket import ask_agent, ask_key_file, telling_status
+from souverix.tpm.keys import NodeKeys
+from souverix.trust.keys import new_tls_key, to_pem
+from tools.lab.swtpm import Swtpm
+
+
+def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
+    file = tmp_path / "identity.pem"
+    assert key_finding(file).message.startswith("unknown: ")
+    file.write_bytes(to_pem(new_tls_key()))
+    assert key_finding(file).message == f"in the file {file}"
+    (tmp_path / TPM_KEYS_FILE).touch()
+    assert key_finding(file).outcome is Outcome.WARNING
+
+
+def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
+    swtpm, file = new_tpm(), tmp_path / "identity.pem"
+    file.write_bytes(NodeKeys.create(swtpm.tpm).to_pem())
+    assert (
+        key_finding(file).message
+        == f"in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
+    )
+    for fault, cure in (
+        (swtpm.clear, "enrolls again"),
+        (swtpm.replace, "must approve"),
+        (swtpm.stop, "do not clear"),
+    ):
+        fault()
+        found = key_finding(file)
+        assert found.outcome is Outcome.FAILED
+        assert cure in found.cure
+
+
+@pytest.mark.parametrize("file", [Path("/etc/key.pem"), None])
+async def test_a_running_agent_names_its_key_file(tmp_path: Path, file: Path | None) -> None:
+    async with telling_status(tmp_path, lambda: LinkStatus(True, "linked"), file):
+        assert await asyncio.to_thread(ask_key_file, tmp_path) == file
+        assert await asyncio.to_thread(ask_agent, tmp_path) == (True, "linked")

@@ -1,0 +1,147 @@
+"""Where and when agents and relays dial again, with real sockets and two replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2_grpc
+from souverix.dial import routes
+from souverix.node.clock import Clock, duration
+from souverix.node.link.connection import Call, Connection, new_dialler
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.effects import Effect, LinkClosed, Send, SendHello
+from souverix.node.link.link import Link
+from souverix.node.link.link_states import LinkState, Trigger
+from souverix.node.relay.upstream import Upstream
+from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
+
+Response = nodelink_pb2.ConnectResponse
+
+#: The timing of a large zone.
+WELCOME = Response(
+    fence={"controller": "zone"},
+    welcome={"silence_limit": duration(300), "return_spread": duration(60)},
+)
+
+
+class Replica:
+    """Answers each hello with the same frames, and then nothing."""
+
+    def __init__(self, *answers: Response) -> None:
+        self._answers = answers
+        self.hellos = self.port = 0
+
+    @property
+    def address(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+    async def Connect(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Response]:  # noqa: N802
+        await anext(requests)
+        self.hellos += 1
+        for answer in self._answers:
+            yield answer
+        await asyncio.Event().wait()
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[Replica]:
+        server = grpc.aio.server()
+        nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(self, server)
+        relay_pb2_grpc.add_RelayLinkServiceServicer_to_server(self, server)
+        self.port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        try:
+            yield self
+        finally:
+            await server.stop(0)
+
+
+class Node:
+    """A link to the master, which has a standby."""
+
+    def __init__(self, master: Replica, standby: Replica) -> None:
+        self.master, self.standby = master, standby
+        self.calls: list[Call] = []
+        self.effects: list[Effect] = []
+        self._plan = DialPlan([master.address, standby.address], lambda: 0.99)
+        self._dialler = new_dialler(None)
+        link = Link(self._plan, None, 100.0)
+        self.connection = Connection(
+            link, self.effects.append, self._fetch, lambda f: f, lambda f: f, Clock(), self._dial
+        )
+
+    async def _fetch(self, send: Send) -> nodelink_pb2.ConnectRequest:
+        kind = "hello" if isinstance(send, SendHello) else "heartbeat"
+        return nodelink_pb2.ConnectRequest(**{kind: {}})  # type: ignore[arg-type]
+
+    @asynccontextmanager
+    async def _dial(self) -> AsyncIterator[Call]:
+        async with self._dialler(self._plan) as call:
+            self.calls.append(call)
+            yield call
+
+    async def linked(self, times: int) -> None:
+        link = self.connection.link
+        await until(lambda: (self.master.hellos, link.state) == (times, LinkState.LINKED), "a link")
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    refusal = Response(goodbye={"reason": nodelink_pb2.LINK_END_NOT_MASTER})
+    async with Replica(WELCOME).serving() as master, Replica(refusal).serving() as standby:
+        made = Node(master, standby)
+        running = asyncio.create_task(made.connection.run(asyncio.Event()))
+        try:
+            await made.linked(1)
+            yield made
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_a_visit_begins_where_the_last_one_was_served(node: Node) -> None:
+    node.connection.end_visit(0.0)
+    await node.linked(2)
+    assert node.standby.hellos == 0
+
+
+async def test_a_stream_that_is_cancelled_for_a_renewal_is_replaced_at_once(node: Node) -> None:
+    node.calls[0].cancel()
+    await node.linked(2)
+    closed = [each.trigger for each in node.effects if isinstance(each, LinkClosed)]
+    assert (closed, node.standby.hellos) == ([Trigger.STREAM_ENDED], 0)
+
+
+async def test_a_sealed_welcome_ends_the_attempts_that_were_overtaken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
+    challenge = Response(sealed={"certificates": [b"chain"]})
+    welcome = Response(sealed={"frame": WELCOME.SerializeToString()})
+    async with AsyncExitStack() as stack:
+        master = await stack.enter_async_context(Replica(challenge, welcome).serving())
+        slow = await stack.enter_async_context(TcpProxy("127.0.0.1", master.port))
+        slow.stall()
+        plan = DialPlan([slow.endpoint, master.address], lambda: 0.5)
+        call = await stack.enter_async_context(new_dialler(None)(plan))
+        await call.write(nodelink_pb2.ConnectRequest(hello={}))
+        assert (await call.read(), slow.connections) == (challenge, 1)
+        assert await call.read() == welcome
+        slow.heal()  # gRPC closes a connection only when its settings have arrived.
+        await until(lambda: not slow.connections, "the overtaken attempt to be closed")
+
+
+async def test_a_relay_stops_while_it_waits_for_its_welcome() -> None:
+    async with Replica().serving() as busy:
+        plan, stop = DialPlan([busy.address], lambda: 0.5), asyncio.Event()
+        running = asyncio.create_task(Upstream("r1", "s1", plan, Clock(), lambda: None).run(stop))
+        await until(lambda: busy.hellos, "the hello")
+        stop.set()
+        await until(running.done, "the relay to stop")
+        await running

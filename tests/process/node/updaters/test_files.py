@@ -1,0 +1,403 @@
+"""The updater `files`, with real archives."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.processes import ProcessStarter
+from tests.small_disk import MIB, SmallDisk, may_mount
+from tests.unit.node.updaters.calling import (
+    NOT_NOW,
+    REFUSED,
+    UPDATERS,
+    Target,
+    Updater,
+    write_config,
+)
+
+# The component of these tests is "started" by writing down which release and configuration it reads then.
+RESTART = 'cat "$DIRECTORY/current/program" "$DIRECTORY/config.json" > "$DIRECTORY/running"'
+
+
+def archive(directory: Path, version: str, *, size: int = 10) -> Path:
+    """Makes a release: the file `program` names its version."""
+    content = directory / f"content-{version}"
+    content.mkdir(parents=True)
+    content.joinpath("program").write_text(version)
+    content.joinpath("data").write_bytes(random.randbytes(size))
+    path = directory / f"{version}.tar"
+    with tarfile.open(path, "w:gz" if version.endswith("gz") else "w") as tar:
+        tar.add(content, ".")
+    return path
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Target:
+    return Target("1.0", archive(tmp_path, "1.0"), write_config(tmp_path / "old.json", level=1))
+
+
+@pytest.fixture
+def new(tmp_path: Path) -> Target:
+    return Target("2.0", archive(tmp_path, "2.0"), write_config(tmp_path / "new.json", level=2))
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> Path:
+    path = tmp_path / "a place with spaces"
+    path.mkdir()
+    return path
+
+
+@pytest.fixture
+def updater(place: Path, old: Target) -> Updater:
+    """The updater of a component that runs the old version."""
+    made = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place), "RESTART": RESTART})
+    made.do("stage", "apply", "commit", target=old)
+    return made
+
+
+def running(place: Path) -> str:
+    return place.joinpath("running").read_text()
+
+
+def releases(place: Path) -> list[str]:
+    return sorted(each.parent.name for each in place.glob("releases/**/program"))
+
+
+def test_a_new_component_has_no_version(place: Path) -> None:
+    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
+    assert updater.inspect() == {"health": "ok"}
+
+
+def test_an_update(updater: Updater, place: Path, new: Target) -> None:
+    updater.do("stage", target=new)
+    assert updater.inspect()["version"] == "1.0"
+    updater.do("apply", target=new)
+    assert updater.inspect() == {
+        "version": "2.0",
+        "digest": new.digest,
+        "config_file": str(place / "config.json"),
+        "health": "ok",
+    }
+    assert running(place) == '2.0{"level": 2}'
+    updater.do("commit", target=new)
+    assert releases(place) == ["1.0", "2.0"]
+
+
+def test_the_way_back(updater: Updater, place: Path, old: Target, new: Target) -> None:
+    updater.do("stage", "apply", target=new)
+    updater.do("rollback", target=old)
+    assert updater.inspect()["version"] == "1.0"
+    assert running(place) == '1.0{"level": 1}'
+
+
+def test_a_bad_first_configuration_is_removed(updater: Updater, place: Path, new: Target) -> None:
+    updater.environment["RESTART"] = "ls > running"
+    updater.do("stage", "apply", target=new)
+    updater.do("rollback", target=Target("1.0"))
+    assert "config.json" in running(place)
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
+    assert "config.json" not in running(place)
+    assert "config_file" not in updater.inspect()
+
+
+def test_the_previous_release_outlasts_failed_updates_and_repairs(
+    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+) -> None:
+    updater.do("stage", "apply", "commit", target=new)
+    for bad in ("2.1", "1.0"):
+        updater.do("stage", "apply", target=Target(bad, archive(tmp_path / "bad", bad)))
+        updater.do("rollback", target=new)
+    updater.do("stage", "apply", "commit", target=new)
+    assert updater.call("stage", Target("1.0"), SOUVERIX_DIGEST=new.digest)[0] == NOT_NOW
+    updater.do("stage", "apply", "commit", target=Target("1.0"))
+    assert updater.measure().digest == old.digest
+    assert releases(place) == ["1.0", "2.0"]
+    place.joinpath(".previous/data").write_text("changed")
+    assert updater.call("stage", Target("2.0"))[0] == REFUSED
+    updater.do("stage", "apply", "commit", target=new)
+    assert updater.measure().digest == new.digest
+
+
+@pytest.mark.parametrize("verbs", [("stage", "apply", "commit"), ("stage", "apply")])
+@pytest.mark.parametrize("link", ["releases/1.0", "{place}/releases/1.0/"])
+def test_the_release_that_came_with_the_machine_stays(
+    place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str
+) -> None:
+    program = place / "releases/1.0/program"
+    program.parent.mkdir(parents=True)
+    program.write_text("by hand")
+    place.joinpath("current").symlink_to(link.format(place=place))
+    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
+    for version in ("2.0", "2.1", "2.2"):
+        updater.do(*verbs, target=Target(version, archive(tmp_path, version)))
+    updater.do("stage", "apply", target=Target("1.0", archive(tmp_path, "1.0")))
+    updater.do("rollback", "commit", target=Target("2.2"))
+    assert releases(place) == ["1.0", "2.1", "2.2"]
+    program.write_text("changed")
+    assert updater.call("stage", Target("1.0"))[0] == REFUSED
+    program.write_text("by hand")
+    updater.do(*verbs, target=Target("1.0"))
+    assert place.joinpath("current/program").read_text() == "by hand"
+
+
+def test_only_the_configuration_changes(updater: Updater, place: Path, new: Target) -> None:
+    place.joinpath("config.json").chmod(0o640)
+    updater.do("stage", "apply", "commit", target=Target(config=new.config))
+    assert running(place) == '1.0{"level": 2}'
+    assert place.joinpath("config.json").stat().st_mode & 0o777 == 0o640
+
+
+def test_a_version_that_failed_is_unpacked_anew(
+    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+) -> None:
+    updater.do("stage", "apply", target=new)
+    updater.do("rollback", target=old)
+    corrected = archive(tmp_path / "corrected", "2.0", size=20)
+    updater.do("stage", "apply", target=Target("2.0", corrected))
+    assert place.joinpath("current/data").stat().st_size == 20
+
+
+def test_the_same_version_with_another_content_and_the_way_back(
+    updater: Updater, place: Path, old: Target, tmp_path: Path
+) -> None:
+    for attempt in ("second", "third"):
+        before = updater.measure().digest
+        other = Target("1.0", archive(tmp_path / attempt, "1.0"))
+        updater.do("stage", target=other)
+        assert updater.measure().digest == before
+        updater.do("apply", "apply", target=other)
+        assert updater.measure().digest == other.digest
+        updater.do("rollback", "rollback", target=Target("1.0"))
+        assert updater.measure().digest == before
+        updater.do("stage", "apply", "commit", target=other)
+        assert (updater.measure().version, updater.measure().digest) == ("1.0", other.digest)
+        assert len(list(place.glob("releases/**/program"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "damage"),
+    [
+        ("rm 'a b'", "a b is missing"),
+        ("echo other > 'a b'", "a b was changed"),
+        (r"echo other > 'unit\x2d'", r"unit\x2d was changed"),
+        ("rm 'a b'; mkfifo 'a b'", "a b is not a file"),
+        ("chmod a-x run", "run is not executable"),
+        ("ln -sf 'a b' link", "link is not the link that it was"),
+        ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
+    ],
+)
+def test_damage_is_noticed(
+    updater: Updater, place: Path, tmp_path: Path, change: str, damage: str
+) -> None:
+    content = tmp_path / "content"
+    content.joinpath("__pycache__").mkdir(parents=True)
+    for name in ("a b", r"unit\x2d", "run", "state.db", "__pycache__/a.pyc"):
+        content.joinpath(name).write_text(name)
+    content.joinpath("run").chmod(0o755)
+    content.joinpath("link").symlink_to("run")
+    target = Target("2.0", Path(shutil.make_archive(str(content), "tar", content)))
+    updater.environment |= {"MUTABLE": "*.log *.db", "RESTART": ":"}
+    updater.do("stage", "apply", target=target)
+    assert updater.measure().digest == target.digest
+
+    subprocess.run(["sh", "-c", change], cwd=place / "current", check=True)
+
+    measured = updater.measure()
+    assert (measured.damage, measured.digest) == (damage, "" if damage else target.digest)
+
+
+def test_an_archive_that_is_not_the_content_has_no_digest(updater: Updater, new: Target) -> None:
+    """An updater that calls `files` has decrypted the content, for example."""
+    assert updater.call("stage", new, SOUVERIX_DIGEST=f"sha256:{'0' * 64}")[0] == 0
+    updater.do("apply", target=new)
+    measured = updater.measure()
+    assert (measured.version, measured.digest, measured.is_adoptable) == ("2.0", "", False)
+
+
+def test_health(updater: Updater) -> None:
+    updater.environment["CHECK"] = r"echo first; printf '%s\n' 'bad \n news' >&2; false"
+    assert updater.inspect()["health"] == "failed"
+    assert updater.inspect()["reason"] == r"bad \n news"
+    updater.environment["CHECK"] = "false"
+    assert updater.inspect()["reason"] == "CHECK fails"
+    updater.environment["CHECK"] = "true"
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_a_component_that_does_not_restart(updater: Updater, old: Target, new: Target) -> None:
+    updater.do("stage", target=new)
+    restart = updater.environment["RESTART"]
+    updater.environment["RESTART"] = "echo broken; exit 3"
+    assert updater.call("apply", new) == (3, "broken\n")
+    assert updater.inspect()["health"] == "failed"
+    updater.environment["RESTART"] = restart
+    updater.do("rollback", target=old)
+    assert updater.inspect()["health"] == "ok"
+
+
+@pytest.mark.parametrize("version", ["../../etc", ".", "..", "a/b", ".partial"])
+def test_versions_that_lead_elsewhere_are_refused(
+    updater: Updater, place: Path, new: Target, version: str
+) -> None:
+    code, _ = updater.call("stage", Target(version, new.payload))
+    assert code == REFUSED
+    assert os.listdir(place / "releases") == ["1.0"]
+
+
+def test_what_is_no_archive_is_refused(updater: Updater, place: Path, new: Target) -> None:
+    assert new.payload is not None
+    new.payload.write_bytes(b"no archive")
+    code, output = updater.call("stage", new)
+    assert code == REFUSED
+    assert output.endswith("this is not a tar archive\n")
+    assert os.listdir(place / "releases") == ["1.0"]
+
+
+def test_without_an_archive_it_waits(updater: Updater) -> None:
+    assert updater.call("stage", Target("2.0")) == (
+        NOT_NOW,
+        "there is no archive of this version\n",
+    )
+    assert updater.call("apply", Target("2.0")) == (1, "this version is not unpacked\n")
+
+
+def test_killed_while_it_unpacks(
+    updater: Updater, place: Path, tmp_path: Path, start_process: ProcessStarter
+) -> None:
+    """The archive is a pipe, which stays open after half of the content."""
+    new = Target("2.0", archive(tmp_path / "big", "2.0", size=MIB))
+    assert new.payload is not None
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    unpacked = place / "releases" / ".partial" / "release" / "data"
+    write_half = f'exec > "$0"; head --bytes={MIB // 2} "$1"; exec sleep infinity'
+    start_process("writer", ["sh", "-c", write_half, pipe, new.payload])
+    updater.kill(start_process, "stage", Target("2.0", pipe), when=unpacked.exists)
+    assert updater.inspect()["version"] == "1.0"
+    updater.do("stage", "apply", target=new)
+    assert place.joinpath("current/data").stat().st_size == MIB
+    assert sorted(os.listdir(place / "releases")) == ["1.0", "2.0"]
+
+
+def test_killed_at_every_step(
+    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+) -> None:
+    for _ in updater.cut_at_every_step("stage", new, tmp_path):
+        assert updater.inspect()["version"] == "1.0"
+        assert updater.inspect()["health"] == "ok"
+    for verb, target, before in (("apply", new, old), ("rollback", old, new)):
+        for _ in updater.cut_at_every_step(verb, target, tmp_path):
+            seen = updater.inspect()
+            # The configuration is always complete.
+            assert json.loads(Path(seen["config_file"]).read_text()) in ({"level": 1}, {"level": 2})
+            # It never claims to be healthy with something else than what runs.
+            if seen["health"] == "ok":
+                assert running(place).startswith(seen["version"])
+            # Each cut begins with the state before the verb.
+            updater.do("apply", target=before)
+        assert updater.inspect()["version"] == target.version
+        assert updater.inspect()["health"] == "ok"
+    for _ in updater.cut_at_every_step("commit", old, tmp_path):
+        assert updater.inspect()["version"] == "1.0"
+    assert os.listdir(place / "releases") == ["1.0"]
+
+
+def test_a_full_disk(tmp_path: Path, old: Target, new: Target) -> None:
+    if not may_mount(tmp_path):
+        pytest.skip("needs the permission to mount")
+    big = archive(tmp_path / "big", "3.0", size=2 * MIB)
+    with SmallDisk(tmp_path / "disk", MIB) as disk:
+        updater = Updater(UPDATERS / "files", disk.path, {"DIRECTORY": str(disk.path)})
+        updater.do("stage", "apply", target=old)
+        assert updater.call("stage", Target("3.0", big))[0] == NOT_NOW
+        assert os.listdir(disk.path / "releases") == ["1.0"]
+        updater.do("stage", target=new)
+        disk.fill()
+        assert updater.call("apply", new)[0] == NOT_NOW
+        assert updater.inspect()["version"] == "1.0"
+        assert updater.inspect()["health"] == "ok"
+        disk.make_room()
+        disk.set_read_only(True)
+        assert updater.call("apply", new)[0] == NOT_NOW
+        disk.set_read_only(False)
+        updater.do("apply", target=new)
+        assert updater.inspect()["version"] == "2.0"
+
+
+def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
+    """Makes an archive of empty entries, each with a name, a type and a mode."""
+    with tarfile.open(path, "w") as tar:
+        for name, kind, mode in entries:
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.mode = kind, mode
+            tar.addfile(entry)
+    return path
+
+
+def test_a_release_gives_nobody_the_rights_of_its_owner(
+    updater: Updater, place: Path, tmp_path: Path
+) -> None:
+    content = archive_of(
+        tmp_path / "modes.tar",
+        (".", tarfile.DIRTYPE, 0o700),
+        ("shared", tarfile.DIRTYPE, 0o2777),
+        ("helper", tarfile.REGTYPE, 0o6755),
+        ("open", tarfile.REGTYPE, 0o666),
+        ("key", tarfile.REGTYPE, 0o600),
+        ("unreadable", tarfile.REGTYPE, 0o000),
+    )
+    assert updater.call("stage", Target("3.0", content))[0] == 0
+    release = place / "releases/3.0"
+    modes = {each.name: each.stat().st_mode & 0o7777 for each in (release, *release.iterdir())}
+    assert modes == {
+        "3.0": 0o755,
+        "shared": 0o755,
+        "helper": 0o755,
+        "open": 0o644,
+        "key": 0o600,
+        "unreadable": 0o400,
+    }
+
+
+def test_odd_modes_do_not_block_a_user_who_is_not_root(place: Path, tmp_path: Path) -> None:
+    content = archive_of(
+        tmp_path / "modes.tar",
+        (".", tarfile.DIRTYPE, 0o500),
+        ("read-only", tarfile.DIRTYPE, 0o555),
+        ("closed", tarfile.DIRTYPE, 0o000),
+        ("closed/unreadable", tarfile.REGTYPE, 0o000),
+        ("read-only/program", tarfile.REGTYPE, 0o555),
+    )
+    # There, root is an ordinary user who owns the same files.
+    drop = "unshare --map-user=1000 --map-group=1000" if os.geteuid() == 0 else ""
+    program = tmp_path / "unprivileged"
+    program.write_text(f'#!/bin/sh\nexec {drop} "{UPDATERS}/files" "$1"\n')
+    program.chmod(0o755)
+    # The component makes such directories, too.
+    restart = "mkdir current/cache && touch current/cache/file && chmod 555 current/cache"
+    updater = Updater(program, place, {"DIRECTORY": str(place), "RESTART": restart})
+    for version in "123":
+        updater.do("stage", "apply", "commit", target=Target(version, content))
+    assert sorted(os.listdir(place / "releases")) == ["2", "3"]
+    place.joinpath("current/closed/unreadable").unlink()
+    assert updater.measure().damage == "closed/unreadable is missing"
+
+
+def test_an_archive_makes_no_device(updater: Updater, place: Path, tmp_path: Path) -> None:
+    content = archive_of(tmp_path / "device.tar", ("device", tarfile.CHRTYPE, 0o666))
+    assert updater.call("stage", Target("3.0", content))[0] in (REFUSED, NOT_NOW)
+    assert not list(place.rglob("device"))
+
+
+def test_the_way_back_does_not_lead_out_of_the_releases(updater: Updater, place: Path) -> None:
+    assert updater.call("rollback", Target("../.."))[0] == REFUSED
+    assert os.readlink(place / "current") == "releases/1.0"

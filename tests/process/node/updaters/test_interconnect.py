@@ -1,0 +1,46 @@
+"""The updater of the example `interconnect` measures real files and a real certificate."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from souverix.trust.authority import new_root
+from souverix.trust.keys import new_tls_key
+from tests.unit.node.updaters.calling import Target, Updater, write_config
+
+PROGRAM = Path(__file__).parents[4] / "deploy/examples/interconnect/interconnect"
+
+
+@pytest.fixture
+def updater(tmp_path: Path) -> Updater:
+    return Updater(PROGRAM, tmp_path, {"DIRECTORY": str(tmp_path)})
+
+
+def test_everything_is_measured(updater: Updater, tmp_path: Path) -> None:
+    rules = {"topology_hiding": ["Via", "Record-Route"]}
+    updater.do("apply", target=Target(config=write_config(tmp_path / "new.json", **rules)))
+    write_config(tmp_path / "running.json", port=5060, **rules)
+    root = new_root(new_tls_key(), "carrier.test", "interconnect", datetime.now(UTC))
+    tmp_path.joinpath("stir.pem").write_bytes(root.certificate.public_bytes(Encoding.PEM))
+    tmp_path.joinpath("emergency-routes").touch()
+    tmp_path.joinpath("peering-rules").write_text("carrier-1 up\ncarrier-2 down\n")
+
+    found = updater.inspect()
+    assert found["config_file"] == str(tmp_path / "config.json")
+    end = datetime.fromisoformat(found["value.stir_certificate_end"])
+    assert end == root.certificate.not_valid_after_utc
+    written = datetime.fromisoformat(found["value.emergency_routes_time"])
+    assert datetime.now(UTC) - written < timedelta(minutes=10)
+    assert found["value.topology_hiding"] == "in-force"
+    assert (found["value.peering_rules"], found["value.peering_rules_down"]) == ("2", "1")
+
+    write_config(tmp_path / "running.json", topology_hiding=["Via"])
+    assert updater.inspect()["value.topology_hiding"] == "not-in-force"
+
+
+def test_what_cannot_be_measured_is_left_out(updater: Updater) -> None:
+    assert updater.inspect() == {"health": "ok"}

@@ -1,0 +1,91 @@
+"""The updater `template` works as it is, so that its copies begin with something that works."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.unit.node.updaters.calling import NOT_NOW, UPDATERS, Target, Updater, write_config
+
+
+def release(path: Path, version: str) -> Target:
+    """A program that tells its version, with a configuration."""
+    path.mkdir()
+    program = path / "program"
+    program.write_text(f"#!/bin/sh\necho {version}\n")
+    return Target(version, program, write_config(path / "config.json", version=version))
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Target:
+    return release(tmp_path / "old", "1.0")
+
+
+@pytest.fixture
+def new(tmp_path: Path) -> Target:
+    return release(tmp_path / "new", "2.0")
+
+
+@pytest.fixture
+def updater(tmp_path: Path, old: Target) -> Updater:
+    place = tmp_path / "place"
+    place.mkdir()
+    settings = {
+        "PROGRAM": str(place / "program"),
+        "CONFIG": str(place / "config.json"),
+        "RESTART": '"$PROGRAM" --version > "$CONFIG.running"',
+    }
+    made = Updater(UPDATERS / "template", place, settings)
+    made.do("stage", "apply", "commit", target=old)
+    return made
+
+
+def state(updater: Updater) -> list[str]:
+    """The version that is installed, runs and is configured."""
+    config = Path(updater.environment["CONFIG"])
+    running = config.with_name("config.json.running")
+    return [updater.inspect()["version"], running.read_text().strip(), config.read_text()]
+
+
+def test_an_update_and_the_way_back(updater: Updater, old: Target, new: Target) -> None:
+    updater.do("stage", target=new)
+    assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
+    updater.do("apply", target=new)
+    assert state(updater) == ["2.0", "2.0", '{"version": "2.0"}']
+    assert updater.measure().digest == new.digest
+    updater.do("rollback", target=old)
+    assert updater.measure().digest == old.digest
+    assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
+
+
+def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
+    assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
+    assert not Path(updater.environment["CONFIG"]).exists()
+
+
+def test_killed_at_every_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
+    for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
+        for _ in updater.cut_at_every_step(verb, target, tmp_path):
+            assert updater.inspect()["version"] in {"1.0", "2.0"}
+    assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
+
+
+def test_content_that_cannot_be_copied(updater: Updater, tmp_path: Path) -> None:
+    assert updater.call("stage", Target("2.0", tmp_path / "missing"))[0] == NOT_NOW
+    assert updater.inspect()["version"] == "1.0"
+
+
+def test_an_update_that_was_given_up_is_not_applied_later(updater: Updater, new: Target) -> None:
+    updater.do("stage", target=new)
+    updater.do("stage", "apply", target=Target(config=new.config))
+    assert state(updater) == ["1.0", "1.0", '{"version": "2.0"}']
+
+
+def test_the_configuration_goes_to_a_secret_directory(
+    updater: Updater, new: Target, tmp_path: Path
+) -> None:
+    updater.environment["SOUVERIX_SECRET_DIR"] = str(tmp_path)
+    updater.do("stage", "apply", target=new)
+    assert state(updater) == ["2.0", "2.0", '{"version": "2.0"}']
+    assert Path(updater.environment["CONFIG"]).readlink() == tmp_path / "config.json"

@@ -1,0 +1,229 @@
+"""The agent's part and a shipped updater work together: updates that succeed, that fall back, and that are refused."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import shutil
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.component import Component
+from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
+from souverix.node.updates.records import (
+    RESTART,
+    Measured,
+    Record,
+    Target,
+    read_record,
+    write_record,
+)
+from souverix.node.updates.states import State
+
+# A longer pause means that there is nothing to do but the next inspection.
+IDLE_S = 29.0
+
+
+class Gateway:
+    """A component with the updater `files`. It is healthy unless its release contains the file `broken`."""
+
+    def __init__(self, path: Path, **environment: str) -> None:
+        self.place, self.directory = path / "gateway", path / "components/gateway"
+        self.place.mkdir(exist_ok=True)
+        self.directory.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True, exist_ok=True)
+        self.now_s = 0.0
+        settings = ComponentSettings(
+            updater="files",
+            environment={
+                "DIRECTORY": str(self.place),
+                "RESTART": 'readlink "$DIRECTORY/current" > "$DIRECTORY/running"',
+                "CHECK": 'if [ -e "$DIRECTORY/current/broken" ]; then echo "it is broken"; false; fi',
+                **environment,
+            },
+            start_timeout_s=0.5,
+            healthy_s=0.05,
+        )
+        self.component = Component("gateway", settings, path, path, monotonic_s=lambda: self.now_s)
+
+    def store(self, *files: str) -> str:
+        """Stores an archive as the agent does with what it fetched. Returns its digest."""
+        content = io.BytesIO()
+        with tarfile.open(fileobj=content, mode="w") as tar:
+            for name in files:
+                tar.addfile(tarfile.TarInfo(name))
+        return self.store_bytes(content.getvalue())
+
+    def store_bytes(self, content: bytes) -> str:
+        digest = hashlib.sha256(content).hexdigest()
+        self.directory.joinpath(PAYLOADS_DIRECTORY, digest).write_bytes(content)
+        return f"sha256:{digest}"
+
+    def set_target(self, version: str, payload: str, config: str) -> tuple[State, str]:
+        """Sets a target. Returns how the update ended, and why."""
+        return self.bring_to(Target(version=version, payload=payload, config=config))
+
+    def bring_to(self, target: Target) -> tuple[State, str]:
+        """Does the same for any target."""
+        write_record(self.directory, target)
+        while (pause_s := self.component.step()) < IDLE_S:
+            self.now_s += pause_s
+        last = self.record.history[0]
+        assert last.target.version == target.version
+        return last.state, last.reason
+
+    @property
+    def record(self) -> Record:
+        return read_record(self.directory, Record) or Record()
+
+    @property
+    def measured(self) -> Measured:
+        return self.record.measured or Measured()
+
+    @property
+    def state(self) -> tuple[str, str]:
+        """What runs, and its configuration."""
+        running = self.place.joinpath("running").read_text().strip()
+        return running, self.place.joinpath("config.json").read_text()
+
+
+def test_updates_end_as_they_should(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    assert gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0] == State.SUCCEEDED
+    assert gateway.state == ("releases/1.0", '{"port":1}')
+
+    assert (
+        gateway.set_target("2.0", gateway.store("program", "new"), '{"port":2}')[0]
+        == State.SUCCEEDED
+    )
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+    state, reason = gateway.set_target("3.0", gateway.store("program", "broken"), '{"port":3}')
+    assert state == State.ROLLED_BACK
+    assert "it is broken" in reason
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+    state, reason = gateway.set_target("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
+    assert state == State.FAILED
+    assert "this is not a tar archive" in reason
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+
+def test_the_release_that_came_with_the_machine_needs_no_content(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.place.joinpath("releases/1.0").mkdir(parents=True)
+    gateway.place.joinpath("current").symlink_to("releases/1.0")
+    for version in ("2.0", "2.1"):
+        assert gateway.set_target(version, gateway.store(version), "{}")[0] == State.SUCCEEDED
+    assert gateway.set_target("1.0", "", "{}")[0] == State.SUCCEEDED
+    assert gateway.state == ("releases/1.0", "{}")
+
+
+def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
+    running = gateway.place / "running"
+    for command in ("1", "2"):
+        running.unlink()
+        restart = Target(version="1.0", command=f"{RESTART}{command}")
+        assert gateway.bring_to(restart)[0] == State.SUCCEEDED
+        assert gateway.state == ("releases/1.0", '{"port":1}')
+        running.write_text("the same process")
+        gateway.bring_to(restart)
+        assert running.read_text() == "the same process"
+
+
+def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
+    gateway.place.joinpath("running").unlink()
+    gateway.place.joinpath("running").mkdir()
+    state, reason = gateway.bring_to(Target(command=f"{RESTART}1"))
+    assert state == State.STUCK
+    assert "apply: " in reason
+
+
+def test_damaged_files_are_put_right(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"), config='{"port":1}')
+    gateway.bring_to(target)
+    for repairs in (1, 2):
+        gateway.place.joinpath("current/program").write_text("changed")
+        assert gateway.bring_to(target)[0] == State.SUCCEEDED
+        assert len(gateway.record.history) == 1 + repairs
+        assert gateway.place.joinpath("current/program").read_text() == ""
+        assert gateway.measured.digest == target.payload
+
+
+def test_damage_after_a_command_is_reported_until_the_next_one(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"), command="1")
+    gateway.bring_to(target)
+    gateway.place.joinpath("current/program").unlink()
+    gateway.bring_to(target)
+    assert (gateway.measured.digest, gateway.measured.damage) == ("", "program is missing")
+    gateway.bring_to(replace(target, command="2"))
+    assert (gateway.measured.digest, gateway.measured.damage) == (target.payload, "")
+
+
+def test_another_content_of_the_version_replaces_it_or_is_taken_back(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    second = gateway.store("program", "second")
+    gateway.set_target("1.0", gateway.store("program"), "{}")
+    assert gateway.set_target("1.0", second, "{}")[0] == State.SUCCEEDED
+    assert gateway.measured.digest == second
+    assert gateway.set_target("1.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+    assert gateway.measured.digest == second
+
+
+def test_a_damaged_release_is_still_a_way_back(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.set_target("1.0", gateway.store("program"), "{}")
+    gateway.place.joinpath("current/program").unlink()
+    assert gateway.set_target("2.0", gateway.store("broken"), "{}")[0] == State.ROLLED_BACK
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_a_release_without_a_file_list_does_not_restart(tmp_path: Path, *, is_intact: bool) -> None:
+    gateway = Gateway(tmp_path)
+    target = Target(version="1.0", payload=gateway.store("program"))
+    gateway.bring_to(target)
+    shutil.rmtree(gateway.place / ".lists")
+    gateway.place.joinpath("running").unlink()
+    if not is_intact:
+        gateway.place.joinpath("current/program").write_text("changed")
+
+    gateway.bring_to(target)
+
+    assert not gateway.place.joinpath("running").exists()
+    assert (gateway.measured.digest, gateway.measured.damage) == (target.payload * is_intact, "")
+    gateway.bring_to(replace(target, command="1"))
+    assert gateway.place.joinpath("running").exists() != is_intact
+    assert gateway.measured.digest == target.payload
+
+
+@pytest.mark.parametrize("is_adopted", [True, False])
+def test_an_earlier_component_may_write_into_its_release_until_its_owner_says_where(
+    tmp_path: Path, *, is_adopted: bool
+) -> None:
+    restart = 'echo started >> "$DIRECTORY/current/log"'
+    gateway = Gateway(tmp_path)
+    first = Target(version="1.0", payload=gateway.store("program", "log"))
+    gateway.bring_to(first)
+    shutil.rmtree(gateway.place / ".lists")
+    gateway = Gateway(tmp_path, RESTART=restart)
+    if is_adopted:
+        gateway.bring_to(first)
+        gateway.place.joinpath("current/log").write_text("a line")
+        gateway.bring_to(first)
+        assert len(gateway.record.history) == 1
+
+    second = Target(version="2.0", payload=gateway.store("program", "log", "new"))
+    assert gateway.bring_to(second)[0] == State.SUCCEEDED
+    assert (len(gateway.record.history), gateway.measured.digest) == (2, "")
+
+    gateway = Gateway(tmp_path, RESTART=restart, MUTABLE="log")
+    gateway.bring_to(second)
+    assert (len(gateway.record.history), gateway.measured.digest) == (3, second.payload)

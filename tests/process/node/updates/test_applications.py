@@ -1,0 +1,304 @@
+"""The updating service adds and removes applications with the real updater `files`, whatever the agent's files say."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.diagnosis.check import warnings_about
+from souverix.node.settings import Settings
+from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.storage.tpm_secrets import TpmSecrets
+from souverix.node.updates import verification
+from souverix.node.updates.applications import Applications
+from souverix.node.updates.component import Component
+from souverix.node.updates.declaration import (
+    APPLICATION_FILE,
+    WIPE_FILE,
+    ApplicationSettings,
+    ComponentSettings,
+    Declared,
+    applications_in,
+)
+from souverix.node.updates.records import Record, Release, Target, Update, write_record
+from souverix.node.updates.states import State
+from souverix.node.updates.verifier import answer
+from souverix.node.work.applications import ApplicationNames
+from souverix.node.work.components import Components
+from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
+from souverix.tpm.keys import NodeKeys
+from souverix.trust.documents import sha256_digest
+from souverix.trust.secret_values import encrypted
+from tests.process.secret_search import files_with
+from tests.signers import Signer, pins
+from tests.tar_releases import application
+from tools.lab.swtpm import Swtpm
+
+OWNER = Signer("owner")
+
+
+class Node:
+    """A service whose owner allows `files`, and has one component."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.state_dir, self.apps = path, path / "agent", path / "apps"
+        self.pins_file, self.now_s = path / "node.pins.toml", 0.0
+        self.start()
+
+    def start(self, secrets_directory: str = "") -> None:
+        environment = {"DIRECTORY": str(self.apps / "taken/below"), "UNIT": "own"}
+        declared = Declared(
+            components={"own": ComponentSettings(updater="systemd", environment=environment)},
+            applications=ApplicationSettings(
+                updaters=("files",), directory=str(self.apps), start_timeout_s=15
+            ),
+            secrets_directory=secrets_directory,
+        )
+        self.components: dict[str, Component] = {}
+        self._applications = Applications(
+            declared, self.state_dir, self.path / "service", self.pins_file
+        )
+
+    def shared(self, name: str) -> Path:
+        directory = self.state_dir / "components" / name
+        (directory / "payloads").mkdir(parents=True, exist_ok=True)
+        (directory / APPLICATION_FILE).touch()
+        return directory
+
+    def release(self, version: str, content: bytes = b"", name: str = "web") -> Target:
+        content = content or application(name, version)
+        digest = sha256_digest(content)
+        (self.shared(name) / "payloads" / digest.removeprefix("sha256:")).write_bytes(content)
+        release = Release(
+            digest=digest, signatures=(base64.b64encode(OWNER.signature(digest)).decode(),)
+        )
+        return Target(version=version, payload=digest, release=release, updater="files")
+
+    def step(self) -> None:
+        self.now_s += 10
+        self._applications.refresh(self.components)
+        for each in self.components.values():
+            each.step()
+
+    def follow(self, target: Target, name: str = "web") -> Update:
+        write_record(self.shared(name), target)
+        for _ in range(30):
+            self.step()
+            if self.components[name].record.update is None:
+                return self.components[name].record.history[0]
+        pytest.fail(str(self.components[name].record))
+
+    def files(self) -> list[str]:
+        return sorted(each.name for each in (self.apps / "web").iterdir())
+
+    def calls(self) -> list[str]:
+        file = self.apps / "calls"
+        return file.read_text().splitlines() if file.exists() else []
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    made, monotonic = Node(tmp_path), time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + made.now_s)
+    monkeypatch.setattr(verification, "_run_verifier", answer)
+    return made
+
+
+def test_data_outlasts_a_removal_but_not_a_purge(node: Node) -> None:
+    target, data = replace(node.release("1"), config='{"a":1}'), node.apps / "web/data/rows"
+    assert node.follow(target).state is State.SUCCEEDED
+    assert (node.apps / "web/config.json").stat().st_mode & 0o077 == 0
+    data.touch()
+    assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
+    assert node.files() == ["data"]
+    assert not [*node.path.rglob("config.json")]
+    assert node.follow(target).state is State.SUCCEEDED
+    assert data.exists()
+    node.follow(Target(updater=REMOVED))
+    assert node.follow(Target(updater=PURGED)).state is State.SUCCEEDED
+    assert not [*node.apps.rglob("web")]
+    assert node.calls() == ["start web 1", "stop web 1"] * 2
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_failed_release_is_taken_back_with_the_commands_of_the_one_before(
+    node: Node, is_pinned: bool
+) -> None:
+    if is_pinned:
+        node.pins_file.write_text(pins(OWNER.pinned("*")))
+    bad = node.release("2", application("web", "2", CHECK="false"))
+    assert node.follow(replace(bad, config="{}")).state is State.ROLLED_BACK
+    assert node.files() == ["data"]
+    node.follow(node.release("1"))
+    assert node.follow(bad).state is State.ROLLED_BACK
+    assert node.calls() == [
+        "start web 2",
+        "stop web 2",
+        "start web 1",
+        "start web 2",
+        "start web 1",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "reason"),
+    [
+        ("web", application("other", "1"), 'component = "web"'),
+        ("web", application("web", "1", "systemd"), 'updater = "files"'),
+        ("web", b"no archive", "souverix.toml"),
+        ("web", application("web", "1", UNIT="own.service"), "is the unit of own"),
+        ("taken", b"", "overlaps"),
+        ("precious", b"", "is not of an application"),
+    ],
+    ids=["name", "updater", "manifest", "unit", "directory of a component", "other directory"],
+)
+def test_an_application_takes_nothing_that_is_not_its_own(
+    node: Node, name: str, content: bytes, reason: str
+) -> None:
+    (node.apps / "precious").mkdir(parents=True)
+    assert reason in node.follow(node.release("1", content, name), name).reason
+    node.follow(Target(updater=PURGED), name)
+    assert [each.name for each in node.apps.iterdir()] == ["precious"]
+
+
+def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: Node) -> None:
+    for name in ("web", "second"):
+        content = application(name, "1", UNIT="web.service", DIRECTORY=str(node.path))
+        update = node.follow(node.release("1", content, name), name)
+    assert "is the unit of web" in update.reason
+    assert node.calls() == ["start web 1"]
+
+
+def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node) -> None:
+    target = replace(node.release("1", application("web", "1", "systemd")), updater="systemd")
+    assert "has not allowed" in node.follow(target).reason
+    node.pins_file.write_text(pins(OWNER.pinned("own")))
+    target = node.release("2")
+    assert "no signer is pinned for web" in node.follow(target).reason
+    for state in (State.APPLYING, State.ROLLING_BACK, State.COMMITTING):
+        write_record(
+            node.shared("web"), Record(update=Update(target=target, previous=target, state=state))
+        )
+        node.start()
+        node.follow(Target())
+    assert not node.apps.exists()
+
+
+def test_a_restart_in_each_state_loses_nothing(node: Node) -> None:
+    for target in (node.release("1"), Target(updater=REMOVED)):
+        write_record(node.shared("web"), target)
+        for _ in range(4):
+            node.start()
+            node.step()
+            node.step()
+        assert node.follow(target).state is State.SUCCEEDED
+    assert node.calls() == ["start web 1", "stop web 1"]
+
+
+def test_a_lost_state_directory_removes_nothing_and_a_wipe_removes_all(node: Node) -> None:
+    node.follow(node.release("1"))
+    shutil.rmtree(node.state_dir)
+    node.step()
+    assert (applications_in(node.state_dir), node.calls()) == (["web"], ["start web 1"])
+    (node.state_dir / WIPE_FILE).touch()
+    shutil.rmtree(node.state_dir / "components")
+    node.step()
+    assert node.calls()[-1] == "stop web 1"
+    assert not [*node.path.rglob("web")]
+
+
+def test_agent_and_service_take_only_few_applications_and_none_of_the_owners(node: Node) -> None:
+    names = ApplicationNames(node.state_dir, ["own"], ["files"])
+    for name in ("own", "../out", "lock"):
+        assert names.admit({name: "files"})
+    many = [f"web-{number}" for number in range(MAX_APPLICATIONS + 1)]
+    assert "purge one" in names.admit(dict.fromkeys(many, "files"))
+    for name in ("own", *many):
+        node.shared(name)
+    node.step()
+    assert len(node.components) == len(names.names) == MAX_APPLICATIONS
+    assert "own" not in node.components
+
+
+def test_a_version_alone_adds_nothing_and_a_wrong_updater_keeps_no_version_off(node: Node) -> None:
+    node.follow(node.release("1"))
+    agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, "", ["files"])
+    assert agent.main == "own"
+    for name in ("own", "web"):
+        assert agent.followed(name, Target(version="2", updater="systemd")) == Target(version="2")
+    node.follow(Target(updater=REMOVED))
+    assert agent.followed("web", Target(version="2")) is None
+
+
+def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node) -> None:
+    settings = Settings(
+        applications=ApplicationSettings(updaters=("files",), directory=str(node.apps))
+    )
+    assert not [*warnings_about(settings)]
+    node.apps.mkdir()
+    node.apps.chmod(0o777)
+    assert "others than its owner" in next(warnings_about(settings)).message
+    assert "others than its owner" in node.follow(node.release("1")).reason
+
+
+def test_a_removal_keeps_what_the_application_has_written_where_it_starts(node: Node) -> None:
+    for version in "12":
+        node.follow(node.release(version))
+    (node.apps / "web/dump.rdb").touch()
+    node.follow(Target(updater=REMOVED))
+    assert node.files() == ["data", "dump.rdb"]
+
+
+def test_a_soak_keeps_its_way_back_when_a_later_release_fails(node: Node) -> None:
+    node.follow(node.release("1"))
+    second = node.release("2", application("web", "2", CHECK="test ! -e data/ill"))
+    node.follow(replace(second, attempt="a", soak_s=9_000))
+    node.follow(node.release("3", application("web", "3", CHECK="false")))
+    (node.apps / "web/data/ill").touch()
+    while node.components["web"].record.soaking:
+        node.step()
+    assert (node.follow(Target()).state, node.calls()[-1]) == (State.ROLLED_BACK, "start web 1")
+
+
+def test_a_failed_configuration_keeps_the_commands_of_the_content_in_force(node: Node) -> None:
+    node.follow(node.release("1"))
+    rebuilt = node.release("1", application("web", "rebuilt", CHECK="! grep -s bad config.json"))
+    node.follow(rebuilt)
+    assert node.follow(replace(rebuilt, config='{"bad":1}')).state is State.ROLLED_BACK
+    assert node.calls()[-1] == "start web rebuilt"
+
+
+def test_files_are_still_managed_after_the_agent_has_lost_its_state(node: Node) -> None:
+    node.follow(replace(node.release("1"), config='{"souverix/files":{"site":"open"}}'))
+    shutil.rmtree(node.state_dir)
+    node.components["web"].step()
+    assert node.follow(Target(config="{}")).state is State.SUCCEEDED
+    assert not (node.apps / "web/config/site").exists()
+    node.follow(Target(updater=REMOVED))
+    assert not [*node.path.rglob("journal.json")]
+
+
+def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
+    node: Node, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]
+) -> None:
+    release, root, config = node.release("1"), f"{tmpfs_path}/run", node.apps / "web/config.json"
+    TpmSecrets(node.state_dir, root, NodeKeys.create(new_tpm().tpm).secrets).prepare(is_needed=True)
+    text = encrypted("open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",))
+    node.start(root)
+    assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is State.SUCCEEDED
+    shutil.rmtree(f"{root}-updates")
+    node.start(root)
+    node.step()
+    assert (config.read_text(), config.stat().st_mode & 0o777) == ('{"a":"open-sesame-now"}', 0o600)
+    modes = [each.stat().st_mode & 0o777 for each in config.resolve().parents[:4]]
+    assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
+    assert node.calls() == ["start web 1"] * 2
+    assert not files_with(node.path, "open-sesame-now")
+    assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
+    assert not files_with(tmpfs_path, "open-sesame-now")

@@ -1,0 +1,430 @@
+"""One component is brought to its target by a real updater: a shell script whose component is a few files."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+
+import pytest
+
+from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.updates.comparison import MAX_REPEATS
+from souverix.node.updates.component import (
+    MAX_INTERRUPTIONS,
+    SHORT_TEMPFAIL_S,
+    TEMPFAIL_PAUSE_S,
+    Component,
+)
+from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.records import Record, Release, Target, Update, read_record, write_record
+from souverix.node.updates.states import FINAL, TRANSITIONS, Outcome, State
+from souverix.trust.secret_values import encrypted
+
+#: A longer pause means that there is nothing to do but the next inspection.
+IDLE_S = 29.0
+
+UPDATER = """\
+#!/bin/sh
+# The component is the directory $HOME_DIR: version, config.json, and `broken`, the version that does not come up.
+set -eu
+echo "$1 $SOUVERIX_VERSION" >>"$HOME_DIR/calls"
+case "$1" in
+inspect)
+    version=$(cat "$HOME_DIR/version" 2>/dev/null || true)
+    echo "version=$version"
+    echo "config_file=$HOME_DIR/config.json"
+    echo "value.calls=$(wc -l <"$HOME_DIR/calls")"
+    if [ "$version" = "$(cat "$HOME_DIR/broken" 2>/dev/null || true)" ]; then
+        echo health=failed
+        echo reason=broken
+    elif [ "$version" = "$(cat "$HOME_DIR/worn" 2>/dev/null || true)" ]; then
+        echo health=degraded
+    else
+        echo health=ok
+    fi ;;
+stage)
+    [ ! -e "$HOME_DIR/wait" ] || exit 75
+    [ ! -e "$HOME_DIR/refuse" ] || { echo "no room"; exit 77; } ;;
+apply | rollback)
+    ! grep -qsx "$1 is killed" "$HOME_DIR/faults" || { echo >"$HOME_DIR/faults"; kill -9 $$; }
+    ! grep -qsx "$1 does nothing" "$HOME_DIR/faults" || exit 0
+    [ -z "$SOUVERIX_CONFIG" ] || cp "$SOUVERIX_CONFIG" "$HOME_DIR/config.json"
+    [ -z "$SOUVERIX_VERSION" ] || echo "$SOUVERIX_VERSION" >"$HOME_DIR/version"
+    ! grep -qsx "$1 fails" "$HOME_DIR/faults" || { echo "disk on fire"; exit 1; } ;;
+esac
+"""
+
+
+class Program:
+    """A component, with what its updater wrote."""
+
+    def __init__(self, path: Path) -> None:
+        self.home, self.directory = path / "home", path / "components/program"
+        self.state_dir, self.work_dir = path, path / "of-the-service"
+        self.secrets = NodeSecrets(path)
+        self.now_s, self.ahead_us = 0.0, 0
+        self.home.mkdir()
+        updater = path / "updater"
+        updater.write_text(UPDATER)
+        updater.chmod(0o755)
+        self._settings = ComponentSettings(
+            updater=str(updater),
+            environment={"HOME_DIR": str(self.home)},
+            start_timeout_s=0.5,
+            healthy_s=0.05,
+        )
+        self.start()
+
+    def start(self, name: str = "program") -> None:
+        """As after a restart of the process, maybe with another name for the component."""
+        self.directory = self.directory.with_name(name)
+        self.component = Component(
+            name,
+            self._settings,
+            self.state_dir,
+            self.work_dir,
+            wall_us=lambda: int(self.now_s * 1e6) + self.ahead_us,
+            monotonic_s=lambda: self.now_s,
+        )
+
+    def write(self, name: str, text: str) -> None:
+        (self.home / name).write_text(text + "\n")
+
+    def read(self, name: str) -> str:
+        return (self.home / name).read_text().strip()
+
+    def set_target(self, target: Target) -> list[State]:
+        """Writes a target, and returns how the updates since then ended, the newest first."""
+        before = self.record.history
+        write_record(self.directory, target)
+        while (pause_s := self.component.step()) < IDLE_S:
+            self.now_s += pause_s
+        return [update.state for update in self.record.history[: -len(before) or None]]
+
+    def secret(self, **values: str) -> str:
+        """A configuration of secret values."""
+        key = self.secrets.read_or_make_key().public_key()
+        config = {name: encrypted(value, key, (name,)) for name, value in values.items()}
+        return json.dumps(config, sort_keys=True, separators=(",", ":"))
+
+    @property
+    def record(self) -> Record:
+        return read_record(self.directory, Record) or Record()
+
+
+@pytest.fixture
+def program(tmp_path: Path) -> Program:
+    return Program(tmp_path)
+
+
+def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: Program) -> None:
+    assert program.set_target(Target(version="1", config='{"port":1}')) == [State.SUCCEEDED]
+    assert (program.read("version"), program.read("config.json")) == ("1", '{"port":1}')
+    measured = program.record.measured
+    assert measured is not None
+    assert (measured.version, measured.config, measured.health) == ("1", '{"port":1}', "ok")
+    assert measured.values["calls"].isdigit()
+    verbs = [line.split()[0] for line in program.read("calls").splitlines()]
+    assert [verb for verb in verbs if verb != "inspect"] == ["stage", "apply", "commit"]
+
+
+def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
+    program: Program,
+) -> None:
+    program.set_target(Target(version="1"))
+    program.write("broken", "2")
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
+    assert program.read("version") == "1"
+    assert program.record.history[0].reason == "it is failed: broken"
+    program.start()
+    assert program.set_target(Target(version="2")) == []
+    assert program.set_target(Target(version="3")) == [State.SUCCEEDED]
+
+
+def test_a_degraded_version_is_not_accepted_as_new_but_is_put_back(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    program.write("worn", "1")
+    program.write("broken", "2")
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
+    program.write("worn", "3")
+    assert program.set_target(Target(version="3")) == [State.ROLLED_BACK]
+
+
+def test_a_failed_verb_counts_only_if_the_version_is_not_there(program: Program) -> None:
+    program.write("faults", "apply fails")
+    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
+
+
+def test_an_updater_that_ends_its_own_process_is_not_called_for_ever(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    target, previous = Target(version="2"), Target(version="1")
+    update = Update(target=target, previous=previous, state=State.APPLYING)
+    write_record(program.directory, Record(update=update))
+    for _ in range(MAX_INTERRUPTIONS + 1):
+        (program.directory / "running").write_text("the name of a call")
+        program.start()
+    assert program.set_target(target) == [State.ROLLED_BACK]
+    assert "apply was interrupted 6 times" in program.record.history[0].reason
+
+
+def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    program.write("broken", "2")
+    program.write("faults", "rollback fails")
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK], "version 1 was measured"
+    program.write("broken", "3")
+    program.write("faults", "rollback does nothing")
+    assert program.set_target(Target(version="3")) == [State.STUCK]
+    assert program.record.history[0].reason == "it is failed: broken; version 3 is there, not 1"
+
+
+def test_a_first_version_that_does_not_come_up_has_no_way_back(program: Program) -> None:
+    program.write("broken", "1")
+    assert program.set_target(Target(version="1")) == [State.STUCK]
+    assert program.record.history[0].reason == "it is failed: broken; there was nothing before it"
+
+
+def test_a_component_is_inspected_while_its_update_waits(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    program.write("wait", "")
+    assert program.set_target(Target(version="2")) == []
+    program.write("broken", "1")
+    program.now_s += 30
+    program.component.step()
+    record = program.record
+    assert record.measured is not None
+    assert (record.measured.health, record.update is not None) == ("failed", True)
+    (program.home / "wait").unlink()
+    program.now_s += 30
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+
+
+def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: Program) -> None:
+    digest = hashlib.sha256(b"content").hexdigest()
+    program.directory.joinpath("payloads").mkdir()
+    program.directory.joinpath("payloads", digest).write_bytes(b"content")
+    target = Target(version="1", payload=f"sha256:{digest}")
+    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", payload=target.payload, command="again")) == []
+    assert program.record.measured is not None
+    assert program.record.measured.digest == ""
+    assert "adopt" not in program.read("calls")
+
+
+def test_no_updater_is_asked_for_a_version_without_the_required_content(program: Program) -> None:
+    target = Target(version="1", release=Release(content_required=True))
+    assert program.set_target(target) == [State.FAILED]
+    assert "stage" not in program.read("calls")
+
+
+def test_a_refusal_before_anything_changed_is_final(program: Program) -> None:
+    program.write("refuse", "")
+    assert program.set_target(Target(version="1")) == [State.FAILED]
+    assert program.record.history[0].reason == "stage: no room"
+
+
+def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> None:
+    target = Target(version="1", config="{}")
+    program.set_target(target)
+    for _ in range(MAX_REPEATS - 1):
+        program.write("config.json", '{"by": "hand"}')
+        assert program.set_target(target) == [State.SUCCEEDED]
+        assert program.read("config.json") == "{}"
+    program.write("config.json", '{"by": "hand"}')
+    assert program.set_target(target) == [State.UNDONE]
+    assert "others have undone it" in program.record.history[0].reason
+    assert program.set_target(target) == []
+    program.now_s += 3600
+    assert program.set_target(target) == [State.SUCCEEDED]
+
+
+def test_what_a_command_asked_for_is_done_once(program: Program) -> None:
+    target = Target(version="1", command="c1")
+    assert program.set_target(target) == [State.SUCCEEDED]
+    program.write("version", "0")
+    assert program.set_target(target) == []
+    assert program.set_target(Target(version="1", command="c2")) == [State.SUCCEEDED]
+
+
+def test_an_update_waits_for_its_content(program: Program) -> None:
+    content = b"two"
+    digest = hashlib.sha256(content).hexdigest()
+    file = program.directory / "payloads" / digest
+    file.parent.mkdir()
+    file.write_text("half")
+    target = Target(version="1", payload=f"sha256:{digest}")
+    assert program.set_target(target) == []
+    assert program.record.update is not None
+    assert program.record.update.reason == "the content is damaged"
+    assert not file.exists(), "the agent fetches what is not there"
+    file.write_bytes(content)
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(target) == [State.SUCCEEDED]
+
+
+def test_another_configuration_needs_no_content(program: Program) -> None:
+    program.write("version", "1")
+    target = Target(version="1", payload="sha256:" + "a" * 64, config="{}")
+    assert program.set_target(target) == [State.SUCCEEDED]
+
+
+def test_a_command_does_not_wait_for_content(program: Program) -> None:
+    target = Target(version="1", payload="sha256:" + "a" * 64, command="c1")
+    assert program.set_target(target) == [State.FAILED]
+    reason = program.record.history[0].reason
+    assert reason == "stage: the content of the version is not here: No such file or directory"
+
+
+def test_a_command_does_not_wait_for_long(program: Program) -> None:
+    program.write("wait", "")
+    target = Target(version="1", command="c1")
+    assert program.set_target(target) == []
+    program.now_s += SHORT_TEMPFAIL_S + 1
+    assert program.set_target(target) == [State.FAILED]
+
+
+def test_a_verb_whose_updater_was_killed_is_repeated(program: Program) -> None:
+    program.write("faults", "apply is killed")
+    assert program.set_target(Target(version="1")) == []
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
+
+
+def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    program.write("wait", "")
+    assert program.set_target(Target(version="2")) == []
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(Target(version="1")) == []
+    assert program.record.update is None
+    (program.home / "wait").unlink()
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+
+
+@pytest.mark.parametrize(
+    "damage",
+    ["", "[]", '{"a": NaN}', '{"a": "\\ud800"}', "[" * 100_000, '{"a":' * 17 + "1" + "}" * 17],
+)
+def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> None:
+    target = Target(version="1", config='{"port":1}')
+    program.set_target(target)
+    program.write("config.json", damage)
+    assert program.set_target(Target(version="1")) == []
+    measured = program.record.measured
+    assert measured is not None
+    assert (measured.health, measured.config) == ("failed", "")
+    assert "config.json is damaged: " in measured.reason
+    assert program.set_target(target) == [State.SUCCEEDED]
+    assert program.read("config.json") == '{"port":1}'
+
+
+def test_updates_by_a_clock_that_was_ahead_do_not_count(program: Program) -> None:
+    target = Target(version="1", config="{}")
+    ahead_us = 10**15
+    program.ahead_us = ahead_us
+    program.set_target(target)
+    for _ in range(MAX_REPEATS):
+        program.write("config.json", '{"by": "hand"}')
+        program.set_target(target)
+    assert program.set_target(target) == []
+    program.ahead_us = 0
+    assert program.set_target(target) == [State.SUCCEEDED]
+
+
+def test_finished_updates_need_little_room(program: Program) -> None:
+    for number in range(3):
+        config = json.dumps({"a": str(number) * 100_000}, separators=(",", ":"))
+        assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
+    assert (program.directory / "record.json").stat().st_size < 110_000
+
+
+def test_an_updater_that_cannot_run_says_why(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    updater = program.home.parent / "updater"
+    updater.chmod(0o644)
+    assert program.set_target(Target(version="2")) == []
+    assert program.record.problem == f"{updater} cannot be run: Permission denied"
+    updater.write_text("#!/bin/sh\necho no such tool\nexit 3\n")
+    updater.chmod(0o755)
+    assert program.set_target(Target(version="3")) == []
+    assert program.record.problem == "no such tool"
+
+
+def test_a_damaged_record_is_moved_away(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    (program.directory / "record.json").write_text("{")
+    program.start()
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
+    assert (program.directory / "record.damaged").exists()
+
+
+def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -> None:
+    program.set_target(Target(version="1"))
+    before = program.record
+    (program.directory / "record.json").write_text("{")
+    program.now_s += 30
+    program.component.step()
+    assert program.record.history == before.history
+
+
+def test_each_state_ends_in_a_final_one() -> None:
+    reached = {transition.to for transition in TRANSITIONS.values()} | {State.STAGING}
+    assert reached == set(State)
+    assert {state for state, _ in TRANSITIONS} == set(State) - FINAL
+    assert all((state, Outcome.DONE) in TRANSITIONS for state in set(State) - FINAL)
+
+
+def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
+    config = program.secret(password="correct horse")
+    assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
+    assert program.read("config.json") == '{"password":"correct horse"}'
+    assert program.record.measured is not None
+    assert program.record.measured.config == config
+    assert "correct horse" not in (program.directory / "record.json").read_text()
+
+
+def test_another_secret_is_an_update_and_a_changed_one_is_put_right(program: Program) -> None:
+    program.set_target(Target(version="1", config=program.secret(password="correct horse")))
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [
+        State.SUCCEEDED
+    ]
+    program.write("config.json", '{"password": "changed by hand"}')
+    program.now_s += 3600
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter3"))) == [
+        State.SUCCEEDED
+    ]
+    assert program.read("config.json") == '{"password":"hunter3"}'
+    assert "changed by hand" not in (program.directory / "record.json").read_text()
+
+
+def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
+    program.write("config.json", '{"password": "of the installer", "token": "t"}')
+    program.write("version", "1")
+    program.write("broken", "2")
+    wanted = Target(version="2", config=program.secret(password="correct horse", token="t"))
+    assert program.set_target(wanted) == [State.ROLLED_BACK]
+    assert program.read("config.json") == '{"password":"of the installer","token":"t"}'
+    assert "of the installer" not in (program.directory / "record.json").read_text()
+
+
+def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Path) -> None:
+    config = program.secret(password="correct horse")
+    (tmp_path / "secrets.key").unlink()
+    program.secrets.read_or_make_key()
+    assert program.set_target(Target(version="1", config=config)) == [State.FAILED]
+    reason = program.record.history[0].reason
+    assert reason.startswith("stage: the secret password was encrypted for key ")
+    assert reason.endswith("set it again")
+
+
+def test_a_secret_stays_secret_if_the_component_is_renamed_or_its_record_is_lost(
+    program: Program,
+) -> None:
+    program.set_target(Target(version="1", config=program.secret(password="correct horse")))
+    (program.directory / "record.json").write_text("{")
+    for name in ("program", "renamed"):
+        program.start(name)
+        program.set_target(Target())
+        assert program.record.measured is not None
+        assert program.record.measured.config.startswith('{"password":"souverix-secret:')

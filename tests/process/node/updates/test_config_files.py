@@ -1,0 +1,288 @@
+"""Configuration files from templates, with the real updater `files` and the real renderer."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.settings import Settings
+from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.records import RESTART, Target
+from souverix.node.updates.states import State
+from souverix.settings.declaration import from_table
+from tests.unit.node.updates.delivered import ENVIRONMENT
+from tests.unit.node.updates.soaking_node import GROUP, SOAK_S
+from tests.unit.node.updates.templated_node import Host, config
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+def test_a_release_needs_no_values_and_new_ones_reload_it(host: Host) -> None:
+    host.update(host.packed("2"))
+    assert host.files() == {"app.conf": "port 1\n"}
+    host.update(Target(config=config(port=2)))
+    assert (host.path / "app/reloads").read_text() == "port 2\n"
+    assert len(host.restarts) == 1
+    host.update(Target(command=f"{RESTART}1"))
+    assert len(host.restarts) == 2
+
+    # An undo names only the version. The values stay.
+    host.update(host.packed("3", "listen {{ values.port }}"))
+    assert host.files() == {"app.conf": "listen 2"}
+    host.update(Target(version="2"))
+    assert host.files() == {"app.conf": "port 2\n"}
+
+
+def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(host: Host) -> None:
+    host.update(host.packed("2"), config=config(port=host.secret("sesame")))
+    assert host.mode() == host.mode("../config.json") == 0o640
+    failed = host.update(Target(config=config(port=host.secret("wrong-sesame"))), State.FAILED)
+    assert failed.reason == "stage: the new files are not valid: app.conf:port [secret]"
+    assert host.files() == {"app.conf": "port sesame\n"}
+    assert "sesame" not in repr(host.record())
+    host.update(Target(config=config(port=3)))
+    assert host.mode() == host.mode("../config.json") == 0o644
+    host.run_for(1)
+    kept = (host.path / "components/app/generations").iterdir()
+    assert not any("sesame" in each.read_text() for each in kept)
+
+
+def test_the_validation_sees_the_files_of_the_machine_too(host: Host) -> None:
+    (host.etc / "own").write_text("wrong")
+    (host.etc / "enabled").symlink_to(host.etc / "app.conf")
+    reason = host.update(host.packed("2", "also wrong"), State.FAILED).reason
+    assert "own:wrong" in reason
+    assert "enabled:also wrong" in reason
+    assert not host.restarts
+
+
+def test_files_that_are_no_longer_declared_give_way_to_those_of_the_machine(host: Host) -> None:
+    (host.etc / "a").write_bytes(b"\xff")
+    (host.etc / "a").chmod(0o600)
+    host.update(Target(config=config({"a": "ä", "sites/b": "b"})))
+    assert (host.files(), host.mode("a")) == ({"a": "ä", "sites/b": "b"}, 0o600)
+    host.update(Target(config=config()))
+    assert (host.etc / "a").read_bytes() == b"\xff"
+    assert not (host.etc / "sites/b").exists()
+
+
+def test_a_failed_update_restores_the_files_of_the_machine(host: Host) -> None:
+    (host.etc / "app.conf").write_text("mine")
+    host.update(host.packed("2", bad=""), State.ROLLED_BACK, config=config({"new": ""}))
+    assert host.files() == {"app.conf": "mine"}
+
+
+def test_a_group_that_fails_its_soak_restores_the_files_from_before_it(tmp_path: Path) -> None:
+    host = Host(tmp_path, *GROUP)
+    host.update(host.packed("2"))
+    new = replace(host.packed("3", "{{ labels.site }}"), attempt="a", soak_s=SOAK_S, group=GROUP)
+    host.want(host.release("3", name="modem"), "modem")
+    host.want(replace(new, labels={"site": "x"}))
+    host.reach(State.SOAKING, State.SUCCEEDED)
+    host.update(new, State.UNDONE, labels={"site": "y"})
+    assert host.files() == {"app.conf": "y"}
+    host.kill("modem")
+    host.start()
+    host.reach(State.ROLLED_BACK, State.UNDONE, State.SUCCEEDED)
+    assert host.files() == {"app.conf": "port 1\n"}
+
+
+def test_only_a_label_that_is_read_causes_an_update(host: Host) -> None:
+    target = host.packed("2", "{{ labels.site }}")
+    assert "labels.site is missing" in host.update(target, State.FAILED, labels={}).reason
+    for site in "xy":
+        host.update(target, labels={"site": site})
+        assert host.files() == {"app.conf": site}
+    host.update(target, State.FAILED, labels={"site": "wrong"})
+    for site in ("wrong", "y"):
+        host.want(replace(target, labels={"site": site, "rack": "1"}))
+        host.run_for(2)
+    assert len(host.states()) == 4
+
+
+def test_changes_by_hand_are_reported_and_corrected_only_for_a_desired_state(host: Host) -> None:
+    target = Target(config=config(dict.fromkeys("abcde", "right")))
+    host.update(target, command="1")
+    (host.path / "outside").write_text("right")
+    (host.etc / "a").write_text("edited")
+    (host.etc / "b").chmod(0o755)
+    for name in "cd":
+        (host.etc / name).unlink()
+    (host.etc / "d").symlink_to(host.path / "outside")
+    host.run_for(31)
+    measured = host.record().measured
+    assert measured is not None
+    assert measured.files is not None
+    assert measured.files.changed_paths == tuple("abcd")
+    host.update(target)
+    assert host.files() == dict.fromkeys("abcde", "right")
+    assert (host.mode("b"), (host.etc / "d").is_symlink()) == (0o644, False)
+
+
+def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Host) -> None:
+    (host.etc / "up").symlink_to(host.path)
+    (host.etc / "link").symlink_to(host.path / "marker")
+    (host.etc / "program").touch(0o755)
+    for path, cause in {
+        "../../marker": "must be a relative path",
+        str(host.path / "marker"): "must be a relative path",
+        "up/marker": "A link or a file is in the way",
+        "link": "A link or a file is in the way",
+        "program": "no template replaces a program",
+        "souverix.toml": "only a release has a manifest",
+    }.items():
+        assert cause in host.update(Target(config=config({path: "x"})), State.FAILED).reason
+    assert not (host.path / "marker").exists()
+    assert not host.restarts
+
+
+@pytest.mark.parametrize(
+    ("manifest", "cause"),
+    [
+        ("validate = ", "souverix.toml: Invalid value"),
+        ("files.a = { template = 'app.j2', mode = '0755' }", "not executable"),
+        ("files.a.template = 'other'", "the template other is not in the release"),
+        ("files.a = { template = 'app.j2', owner = 'no-such' }", "no user or group no-such"),
+        ("policy_files = ['*']", "a policy may not give the file sites/a"),
+    ],
+)
+def test_what_a_manifest_rules_out_changes_nothing(host: Host, manifest: str, cause: str) -> None:
+    target = host.packed("2", **{"souverix.toml": manifest})
+    assert cause in host.update(target, State.FAILED, config=config({"sites/a": ""})).reason
+    assert (host.files(), host.restarts) == ({}, [])
+
+
+def test_a_manifest_that_was_changed_on_the_node_is_not_run(host: Host) -> None:
+    (host.path / "app/current").unlink()  # What came with the machine may change its own files.
+    host.update(host.packed("2"))
+    (host.path / "app/current/souverix.toml").write_text(f"validate = 'touch {host.path}/marker'")
+    assert "damaged" in host.update(Target(config=config(port=2)), State.FAILED).reason
+    assert not (host.path / "marker").exists()
+
+
+def test_a_crash_between_two_files_loses_neither_the_update_nor_the_originals(host: Host) -> None:
+    for name in "ab":
+        (host.etc / name).write_text("mine")
+    rename, target = os.rename, Target(config=config({"a": "new", "b": "new"}))
+
+    def crash(old: str, new: str, **directories: int) -> None:
+        rename(old, new, **directories)
+        if host.files()["a"] == "new":
+            raise SystemExit
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "rename", crash)
+        with pytest.raises(SystemExit):
+            host.update(target)
+    assert host.files() == {"a": "new", "b": "mine"}
+    host.start()
+    host.update(target)
+    assert host.files() == {"a": "new", "b": "new"}
+    host.update(Target(config=config()))
+    assert host.files() == {"a": "mine", "b": "mine"}
+
+
+def test_a_full_disk_changes_no_file_and_the_update_waits(host: Host) -> None:
+    target = Target(config=config({"a": "new", "b": "new"}))
+
+    def fill_disk(*_: int) -> None:
+        if len(host.files()) == 2:
+            raise OSError(errno.ENOSPC, "full")
+
+    host.want(target)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fchown", fill_disk)
+        host.run_for(5)
+    assert (host.files(), host.reason()) == ({}, f"{host.etc}/b: full")
+    host.update(target)
+
+
+@pytest.mark.parametrize("directory", ["/srv", "/srv/a", "/srv/a/releases", "/srv/b/x", "/etc/b/x"])
+def test_an_owner_cannot_allow_the_files_of_an_updater_or_of_another(directory: str) -> None:
+    components = {
+        name: {"updater": "files", "environment": {"DIRECTORY": f"/srv/{name}"}} | own
+        for name, own in (
+            ("a", {"config_directory": directory}),
+            ("b", {"config_directory": "/etc/b"}),
+        )
+    }
+    with pytest.raises(ValueError, match="no config_directory overlaps"):
+        from_table(Settings, {"components": components, "controllers": ["zone:1"]})
+
+
+def test_a_node_without_templates_loads_no_code_for_them(tmp_path: Path) -> None:
+    program = f"""
+import pathlib, sys, souverix.node.updates.__main__
+from tests.unit.node.updates.soaking_node import Node, State
+node = Node(pathlib.Path({str(tmp_path)!r}))
+node.want(node.release("2"))
+node.reach(State.SOAKING)
+print(*sys.modules)
+"""
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
+    for package in ("souverix.manifest", "souverix.templates", "updates.config_files", "jinja2"):
+        assert package not in loaded
+
+
+def test_root_runs_no_manifest_that_others_can_replace(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (host.path / "app").chmod(0o777)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert "cannot be trusted" in host.update(host.packed("2"), State.FAILED).reason
+
+
+def test_templates_that_an_earlier_process_has_only_stored_are_filled(host: Host) -> None:
+    (host.path / "app/config.json").write_text(config({"a": "new"}))
+    host.update(Target(config=config({"a": "new"})))
+    assert host.files() == {"a": "new"}
+
+
+def test_a_reload_that_fails_is_taken_back_with_a_restart(host: Host) -> None:
+    host.update(host.packed("2"))
+    (host.path / "app/reloads").mkdir()
+    host.update(Target(config=config(port=2)), State.ROLLED_BACK)
+    assert (host.files(), len(host.restarts)) == ({"app.conf": "port 1\n"}, 2)
+
+
+def test_a_release_that_fails_its_soak_after_a_change_of_a_label_stays_off(host: Host) -> None:
+    target = host.packed("2", "{{ labels.site }}")
+    host.want(replace(target, attempt="a", soak_s=SOAK_S, labels={"site": "x"}))
+    host.reach(State.SOAKING)
+    host.update(target, labels={"site": "y"})
+    host.run_for(1)
+    host.kill()
+    host.reach(State.ROLLED_BACK, State.SUCCEEDED)
+    host.run_for(3)
+    assert host.restarts == ["app 2", "app 1"]
+
+
+def test_new_files_do_not_prove_that_the_updater_has_applied_them(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, updater = host.packed("2", "{{ labels.site }}"), host.path / "updater"
+    host.update(target, labels={"site": "x"})
+    updater.write_text('#!/bin/sh\n[ "$1" != apply ] && exec "$SOUVERIX_UPDATERS/files" "$1"\n')
+    updater.chmod(0o755)
+    monkeypatch.setattr(ComponentSettings, "program", updater)
+    host.update(target, State.ROLLED_BACK, labels={"site": "y"})
+    assert host.files() == {"app.conf": "x"}
+
+
+def test_a_secret_is_masked_before_a_reason_is_shortened(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ENVIRONMENT, "CHECK", "! grep -s port config/app.conf")
+    host.start()
+    token = host.secret("sesame" * 100)
+    failed = host.update(host.packed("2"), State.ROLLED_BACK, config=config(port=token))
+    assert failed.reason == "it is failed: port [secret]"

@@ -1,0 +1,110 @@
+"""The updating process: it goes on after it was killed, and ends with the agent."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.records import Record, Target, read_record, write_record
+from souverix.node.updates.states import State
+from tools.lab.waiting import wait_until
+
+#: It kills the process that called it, the first time that it gets each verb: before and after it did its work. Then it
+#: would go on alone, and `clash`.
+KILLER = """\
+#!/bin/sh
+fall() { [ -e "fell-$1" ] || { : >"fell-$1"; kill -9 "$PPID"; sleep 3; : >clash; exit; }; }
+[ -d "$SOUVERIX_DIR" ] || exit 77
+[ "$1" = inspect ] || fall "before-$1"
+case "$1" in
+inspect)
+    echo "version=$(cat version 2>/dev/null)"
+    [ "$(cat version 2>/dev/null)" != bad ] || echo health=failed ;;
+apply | rollback) echo "$SOUVERIX_VERSION" >version ;;
+esac
+[ "$1" = inspect ] || fall "after-$1"
+"""
+
+TIMEOUT_S = 30.0
+
+
+class Updates:
+    """The updating process of one node with one component."""
+
+    def __init__(self, path: Path, updater: str) -> None:
+        self.directory = path / "components" / "program"
+        self.directory.mkdir(parents=True)
+        program = path / "updater"
+        program.write_text(updater)
+        program.chmod(0o755)
+        settings = path / "node.toml"
+        settings.write_text(
+            f"[components.program]\nupdater = '{program}'\nhealthy_s = 0.1\ninspect_interval_s = 0.5\n"
+            "start_timeout_s = 1\n"
+        )
+        self._path = path
+        # Relative paths, as an agent may get them.
+        self._command = [
+            sys.executable,
+            "-m",
+            "souverix.node.updates",
+            settings.name,
+            ".",
+            "--with-agent",
+        ]
+        self.starts = 0
+        self.start()
+
+    def start(self) -> None:
+        self.starts += 1
+        self.process = subprocess.Popen(self._command, stdin=subprocess.PIPE, cwd=self._path)
+
+    def stop(self) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+    def record_when(self, is_done: Callable[[Record], bool]) -> Record:
+        """Waits for a record. Starts the process again whenever it was killed."""
+
+        def done() -> Record | None:
+            record = read_record(self.directory, Record) or Record()
+            if is_done(record):
+                return record
+            if self.process.poll() is not None:
+                self.process.communicate()
+                self.start()
+            return None
+
+        record = wait_until(done, "the record", TIMEOUT_S)
+        assert record is not None
+        return record
+
+
+@pytest.fixture
+def killed(tmp_path: Path) -> Iterator[Updates]:
+    updates = Updates(tmp_path, KILLER)
+    yield updates
+    updates.stop()
+
+
+def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> None:
+    write_record(killed.directory, Target(version="good"))
+    killed.record_when(lambda record: len(record.history) == 1)
+    write_record(killed.directory, Target(version="bad"))
+    record = killed.record_when(lambda record: len(record.history) == 2)
+    assert [update.state for update in record.history] == [State.ROLLED_BACK, State.SUCCEEDED]
+    assert record.measured is not None
+    assert record.measured.version == "good"
+    assert not (killed.directory / "files" / "clash").exists(), "an updater went on alone"
+    assert killed.starts == 1 + 2 * len(("stage", "apply", "commit", "rollback"))
+
+
+def test_the_process_ends_with_the_agent_that_started_it(killed: Updates) -> None:
+    killed.record_when(lambda record: record.measured is not None)
+    assert killed.process.stdin is not None
+    killed.process.stdin.close()
+    assert killed.process.wait(TIMEOUT_S) == 0

@@ -1,0 +1,83 @@
+"""Calls of updaters that do not behave."""
+
+from __future__ import annotations
+
+import os
+import threading
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates import updater
+from souverix.node.updates.updater import TIMED_OUT, call
+
+
+def test_what_an_updater_started_ends_with_it_even_if_it_ignores_signals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(updater, "END_TIMEOUT_S", 0.2)
+    program = tmp_path / "updater"
+    program.write_text("""\
+#!/bin/sh
+(trap "" TERM; exec 3>alive; echo >&3; while :; do sleep 0.1; done) &
+wait
+""")
+    program.chmod(0o755)
+    os.mkfifo(tmp_path / "alive")
+    alive = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
+    assert call(program, "apply", {}, tmp_path, timeout_s=1).exit_code == TIMED_OUT
+    os.set_blocking(alive, True)
+    with open(alive, "rb") as told:
+        assert told.read() == b"\n", "this ends with the last writer"
+
+
+def test_an_updater_that_prints_without_end_does_not_fill_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
+    monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
+    program = tmp_path / "updater"
+    program.write_text("""\
+#!/bin/sh
+exec 3>&1
+full() { [ "$(stat -L -c %b /proc/self/fd/3)" -gt 200 ]; }
+until full; do head -c 20000 /dev/zero; done
+while full; do sleep 0.01; done
+echo done
+""")
+    program.chmod(0o755)
+    called = call(program, "apply", {}, tmp_path, timeout_s=30)
+    assert (called.exit_code, called.output.strip("\0")) == (0, "done\n")
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_nor_does_a_daemon_that_keeps_the_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, in_memory: bool
+) -> None:
+    monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
+    monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
+    (tmp_path / "updater").write_text("""\
+exec 3>&1
+(
+    read -r _ < go
+    head -c 200000 /dev/zero || exit
+    while [ "$(stat -L -c %b /proc/self/fd/3)" -gt 200 ]; do sleep 0.01; done
+    touch trimmed
+) &
+""")
+    os.mkfifo(tmp_path / "go")
+    others = set(threading.enumerate())
+    assert call(Path("sh"), "updater", {}, tmp_path, 600, in_memory=in_memory).exit_code == 0
+    started = [each for each in set(threading.enumerate()) - others if each.name == "output"]
+    (tmp_path / "go").write_text("\n")
+    started[0].join()
+    assert (tmp_path / "trimmed").exists()
+
+
+def test_output_stays_in_memory_without_os_memfd_create(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """conda-forge's Python 3.14.8 lacks the function."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    result = call(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60, in_memory=True)
+    assert result.output.startswith("/memfd:")

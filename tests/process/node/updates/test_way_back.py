@@ -1,0 +1,188 @@
+"""Soaks, groups and the way back, with the updater `files`. Version 1 of each component came with the machine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.component import MAX_TEMPFAIL_S
+from souverix.node.updates.records import RESTART, Target
+from souverix.node.updates.states import State
+from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
+
+
+@pytest.fixture
+def soaking(tmp_path: Path) -> Node:
+    node = Node(tmp_path)
+    node.want(replace(node.release("2"), config='{"port":2}'))
+    node.reach(State.SOAKING)
+    node.run_for(1)  # From now on, the inspections are those of the soak.
+    return node
+
+
+def test_a_soak_outlasts_restarts_clocks_and_the_loss_of_its_target(soaking: Node) -> None:
+    soaking.want(Target())
+    soaking.run_for(SOAK_S / 2 + 1)
+    soaking.ahead_s += 86_400
+    soaking.start()
+    soaking.run_for(SOAK_S / 4)
+    assert soaking.states() == [State.SOAKING]
+    soaking.ahead_s -= 2 * 86_400
+    soaking.reach(State.SUCCEEDED, within_s=SOAK_S / 2)
+    soaking.want(Target(version="1"))
+    soaking.reach(State.SUCCEEDED, State.SUCCEEDED)
+    assert soaking.restarts == ["app 2", "app 1"], "an undo needs no content"
+
+
+def test_a_failure_falls_back_but_neither_one_bad_inspection_nor_a_reboot(soaking: Node) -> None:
+    for is_reboot in (False, True):
+        bad = soaking.kill()
+        if is_reboot:
+            soaking.start()
+            soaking.run_for(7)
+        soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
+        bad.unlink()
+        soaking.run_for(6)
+        assert soaking.states() == [State.SOAKING]
+    soaking.kill()
+    soaking.reach(State.ROLLED_BACK, within_s=10)
+    assert (soaking.reason(), soaking.restarts) == ("it is failed: dead", ["app 2", "app 1"])
+    assert not (soaking.path / "app/config.json").exists(), "there was none before"
+
+
+def test_a_component_that_crashes_again_and_again_falls_back(soaking: Node) -> None:
+    for _ in range(4):
+        bad = soaking.kill()
+        soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
+        bad.unlink()
+        soaking.run_for(2)
+    soaking.reach(State.ROLLED_BACK, within_s=3)
+
+
+def test_other_changes_neither_wait_for_a_soak_nor_lose_its_way_back(soaking: Node) -> None:
+    soaking.want(Target(command=f"{RESTART}1"))
+    soaking.reach(State.SOAKING, State.SUCCEEDED, within_s=4)
+    soaking.want(Target(config='{"port":3}', command="2"))
+    soaking.reach(State.SOAKING, State.SUCCEEDED, State.SUCCEEDED, within_s=4)
+    soaking.want(replace(soaking.release("3", "bad"), attempt="b"))
+    soaking.reach(State.SOAKING, State.ROLLED_BACK, State.SUCCEEDED, State.SUCCEEDED)
+    soaking.kill()
+    soaking.run_until(lambda: "app 1" in soaking.restarts)
+    assert soaking.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]
+
+
+def test_an_undo_ends_a_soak_which_is_then_no_success(soaking: Node) -> None:
+    soaking.want(Target(version="1"))
+    soaking.reach(State.SUCCEEDED, State.UNDONE, within_s=4)
+    assert soaking.restarts == ["app 2", "app 1"]
+
+
+def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node) -> None:
+    target = replace(soaking.release("2"), config='{"port":3}', attempt="b")
+    soaking.want(target)
+    soaking.reach(State.SOAKING, State.UNDONE, within_s=4)
+    soaking.want(replace(target, attempt="c"))
+    soaking.run_for(1)
+    soaking.kill()
+    soaking.reach(State.ROLLED_BACK, State.UNDONE)
+    assert (soaking.record().history[0].target.attempt, soaking.restarts[-1]) == ("c", "app 1")
+
+
+def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    target = node.release("2", "bad")
+    plain = target.without_terms()
+    node.want(replace(target, command="1"))
+    node.reach(State.VERIFYING)
+    node.want(replace(target, command="2"))
+    node.reach(State.ROLLED_BACK)
+    for same in (replace(target, command="3"), target, plain):
+        node.want(same)
+        node.run_for(1)
+        assert node.states() == [State.ROLLED_BACK]
+    for asked in (replace(target, attempt="b"), replace(plain, command="4")):
+        node.want(asked)
+        node.reach(State.ROLLED_BACK, *node.states())
+
+
+def test_a_component_that_was_degraded_may_stay_so(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    (tmp_path / "app/worn").touch()
+    node.want(replace(node.release("2"), soak_s=2.0))
+    node.reach(State.SUCCEEDED)
+
+
+def test_a_bad_first_configuration_is_taken_away_also_without_a_version(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    (tmp_path / "app/current").unlink()
+    node.want(Target(config='{"bad":1}'))
+    node.reach(State.ROLLED_BACK)
+    assert not (tmp_path / "app/config.json").exists()
+
+
+def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    target = replace(node.release("2"), no_way_back="it migrates the data")
+    node.want(target)
+    node.reach(State.SOAKING)
+    node.want(replace(target, config='{"bad":1}', attempt="b"))
+    node.reach(State.SOAKING, State.ROLLED_BACK)
+    node.kill()
+    node.reach(State.STUCK, State.ROLLED_BACK)
+    assert node.reason().endswith("there is no way back from 2: it migrates the data")
+    assert "app 1" not in node.restarts
+
+
+def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> None:
+    node, busy = Node(tmp_path, *GROUP), tmp_path / "app/busy"
+    busy.touch()
+    for name in GROUP:
+        node.want(node.release("2", name=name), name)
+    node.run_for(5)
+    assert (node.reason("modem"), node.restarts) == ("app says not now: a call is on", [])
+    busy.unlink()
+    node.reach(State.SOAKING, within_s=40)
+    busy.touch()
+    node.kill("modem")
+    node.reach(State.ROLLED_BACK, name="modem")
+    node.reach(State.ROLLED_BACK)
+    assert node.restarts == ["modem 2", "app 2", "app 1", "modem 1"]
+    assert node.reason() == "modem failed: it is failed: dead"
+
+
+def test_an_application_cannot_delay_an_update_for_ever(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    (tmp_path / "app/busy").touch()
+    node.want(node.release("2"))
+    node.run_for(2)
+    node.now_s += MAX_TEMPFAIL_S
+    node.reach(State.FAILED)
+    assert node.restarts == []
+
+
+def test_a_group_changes_nothing_unless_all_are_staged(tmp_path: Path) -> None:
+    node = Node(tmp_path, *GROUP)
+    node.want(node.release("2", name="modem"), "modem")
+    node.run_for(5)
+    assert node.reason("modem") == "it waits for app"
+    node.want(replace(node.release("2"), version=".2"))
+    node.reach(State.FAILED, name="modem")
+    assert node.reason("modem").startswith("app failed: stage: ")
+    assert node.restarts == []
+
+
+@pytest.mark.parametrize("end", [State.SUCCEEDED, State.ROLLED_BACK])
+def test_a_group_that_has_begun_ends_together_despite_restarts(tmp_path: Path, end: State) -> None:
+    node, files = Node(tmp_path, *GROUP), ["bad"] * (end is State.ROLLED_BACK)
+    node.want(replace(node.release("2", name="modem"), soak_s=3.0), "modem")
+    node.want(replace(node.release("2", *files), soak_s=3.0))
+    node.reach(State.APPLYING, name="modem")
+    for name in GROUP:  # The window closes.
+        node.want(Target(), name)
+    while (states := [node.states(name) for name in GROUP]) != [[end], [end]]:
+        node.start()
+        node.run_until(lambda: [node.states(name) for name in GROUP] != states)
+    order = [*dict.fromkeys(node.restarts)]
+    assert order == ["modem 2", "app 2", *["app 1", "modem 1"] * len(files)]

@@ -1,0 +1,126 @@
+"""Spans and metrics, while telemetry is off and while it is on."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from souverix.telemetry.context import begin, current
+from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
+from tests.process.otlp_receiver import OtlpReceiver
+from tests.processes import free_port
+
+
+def test_off_makes_no_spans_and_hands_a_callers_context_on() -> None:
+    assert OFF.span("x") is NO_SPAN
+    context = begin()
+    with OFF.span("x", parent=context) as span:
+        assert span.context == context
+        assert current() == context
+        with OFF.span("y"):
+            assert current() == context
+    assert current() == ""
+
+
+def test_settings_that_ask_for_nothing_start_nothing() -> None:
+    assert start(TelemetrySettings(), "x", {}) is OFF
+
+
+def test_spans_are_current_in_their_block_and_exported_below_their_parent() -> None:
+    parent, other = begin(), begin()
+    with OtlpReceiver() as receiver:
+        settings = TelemetrySettings(endpoint=f"http://{receiver.address}", sampling_ratio=0.0)
+        telemetry = start(settings, "x", {"service.instance.id": "r1"})
+        with telemetry.span("upper", parent=parent, links=[other], attributes={"a": 1}) as upper:
+            assert current() == upper.context
+            with telemetry.span("lower") as lower:
+                lower.set("b", "c")
+            assert current() == upper.context
+        with telemetry.span("not recorded: no caller wants it, and the ratio is 0"):
+            pass
+        telemetry.stop()
+        sent = {span.name: span for span in receiver.spans()}
+    trace_id, caller = parent.split("-")[1:3]
+    assert set(sent) == {"upper", "lower"}
+    assert (sent["upper"].trace_id, sent["upper"].parent_id) == (trace_id, caller)
+    assert (sent["upper"].service, sent["upper"].instance) == ("x", "r1")
+    assert sent["upper"].attributes == {"a": "1"}
+    assert sent["upper"].links == (other.split("-")[1],)
+    assert (sent["lower"].trace_id, sent["lower"].parent_id) == (trace_id, sent["upper"].span_id)
+    assert sent["lower"].attributes == {"b": "c"}
+
+
+def test_a_failed_span_names_the_first_cause() -> None:
+    def fail(name: str, cause: str) -> None:
+        with telemetry.span(name) as span:
+            if cause:
+                span.failed(cause)
+            raise KeyError(name)
+
+    with OtlpReceiver() as receiver:
+        telemetry = start(TelemetrySettings(endpoint=f"http://{receiver.address}"), "x", {})
+        for name, cause in (("explained", "NOT_FOUND"), ("unexplained", "")):
+            with pytest.raises(KeyError):
+                fail(name, cause)
+        telemetry.stop()
+        causes = {span.name: span.attributes["error.type"] for span in receiver.spans()}
+    assert causes == {"explained": "NOT_FOUND", "unexplained": "KeyError"}
+
+
+def test_metrics_are_scraped_with_their_attributes() -> None:
+    port = free_port()
+    telemetry = start(TelemetrySettings(prometheus_address=f"127.0.0.1:{port}"), "x", {})
+    try:
+        telemetry.instrument(Metric("calls", "counter", "{call}", "Calls", ("code",)))(2, "OK")
+        took = Metric("took", "histogram", "s", "Time", buckets=(1.0, 2.0))
+        telemetry.instrument(took)(1.5)
+        telemetry.gauge(Metric("links", "gauge", "{link}", "Links", ("peer",)), lambda: [(3, "a")])
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
+            families = list(text_string_to_metric_families(page.read().decode()))
+    finally:
+        telemetry.stop()
+    samples = {sample.name: sample for family in families for sample in family.samples}
+    assert (samples["calls_total"].labels["code"], samples["calls_total"].value) == ("OK", 2)
+    assert (samples["links"].labels["peer"], samples["links"].value) == ("a", 3)
+    assert samples["took_seconds_sum"].value == 1.5
+
+
+WITHOUT = """
+import sys
+sys.modules["opentelemetry"] = None
+sys.modules["prometheus_client"] = None
+import controller.main, souverix.node.main, souverix.cli.main
+from souverix.telemetry.port import OFF, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
+assert start(TelemetrySettings(), "x", {}) is OFF
+try:
+    start(TelemetrySettings(endpoint="http://127.0.0.1:4317"), "x", {})
+except TelemetryUnavailable as error:
+    print(error)
+"""
+
+
+def test_without_opentelemetry_everything_runs_and_only_telling_is_refused() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert ".[otlp]" in done.stdout
+
+
+def test_an_address_that_is_taken_is_named() -> None:
+    port = free_port()
+    settings = TelemetrySettings(prometheus_address=f"127.0.0.1:{port}")
+    first = start(settings, "x", {})
+    try:
+        with pytest.raises(TelemetryUnavailable, match=str(port)):
+            start(settings, "x", {})
+    finally:
+        first.stop()

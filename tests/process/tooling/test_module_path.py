@@ -1,0 +1,17 @@
+"""Child processes do not import modules from the working directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from controller.eventlog.child_process import run_module
+
+
+async def test_a_child_process_ignores_a_module_in_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "souverix.py").write_text("print('planted')")
+    monkeypatch.chdir(tmp_path)
+    assert await run_module("souverix.settings.toml_file") == b""

@@ -1,0 +1,84 @@
+"""The generated reference is complete, and links in the documentation resolve."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+from pathlib import Path
+
+import pytest
+
+from controller.config.sections import ControllerConfig
+from souverix.console.settings import ConsoleSettings
+from souverix.node.settings import Settings
+from tools.docs import api, state_machines
+from tools.docs.pages import reference_pages
+from tools.docs.sources import DOCS, ROOT
+
+WRITTEN = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("deploy/examples/*/*.md")])
+
+
+@functools.cache
+def generated() -> dict[Path, str]:
+    return {DOCS / name: text for name, text in reference_pages().items()}
+
+
+@pytest.fixture
+def reference() -> dict[Path, str]:
+    """The generated pages, at the places that they have in the site."""
+    return generated()
+
+
+def test_the_reference_has_what_the_code_declares_and_is_not_committed(
+    reference: dict[Path, str],
+) -> None:
+    text = "\n".join(reference.values())
+    for file in api.compile_contract().files:
+        for message in file.message_type:
+            assert f"### {message.name}\n" in text
+            assert all(f"| `{field.name}` = {field.number} |" in text for field in message.field)
+        for service in file.service:
+            assert all(f"| `{method.name}` | " in text for method in service.method)
+    for machine in state_machines.machines():
+        for (before, _), transition in machine.transitions.items():
+            assert f"    {before.name} --> {transition.to.name}" in text
+    for settings in (ControllerConfig, Settings, ConsoleSettings):
+        for setting in dataclasses.fields(settings):
+            assert re.search(rf"`\[*{setting.name}\]*`", reference[DOCS / "reference/settings.md"])
+    assert "### souverixctl rollout undo\n" in text
+    assert "| `souverix.log.age` | gauge |" in text
+    assert "| `serving` | `address` |" in text
+    assert not [page for page in reference if page.exists()]
+
+
+def anchor_of(heading: str) -> str:
+    """A heading's anchor, as renderers of Markdown make it."""
+    plain = re.sub(r"[`*]|\[([^\]]*)\]\([^)]*\)", r"\1", heading.strip().lower())
+    return re.sub(r"[^\w\- ]", "", plain).replace(" ", "-")
+
+
+def anchors_in(text: str) -> set[str]:
+    text = re.sub(r"```.*?```", "", text, flags=re.DOTALL)
+    return set(map(anchor_of, re.findall(r"^#+ (.*)$", text, re.MULTILINE)))
+
+
+def links_in(text: str) -> list[str]:
+    """The targets of links, but for those to other sites."""
+    text = re.sub(r"```.*?```|`[^`\n]*`", "", text, flags=re.DOTALL)
+    return re.findall(r"(?<!\\)\]\((?!https?:)([^)\s]+)\)", text)
+
+
+def test_links_lead_somewhere(reference: dict[Path, str]) -> None:
+    pages = {page: page.read_text() for page in WRITTEN} | reference
+    anchors = {page: anchors_in(text) for page, text in pages.items()}
+    broken = []
+    for page, text in pages.items():
+        for target in links_in(text):
+            path, _, anchor = target.partition("#")
+            led_to = (page.parent / path).resolve() if path else page
+            exists = led_to in pages or led_to.exists()
+            leaves_site = page.is_relative_to(DOCS) and not led_to.is_relative_to(DOCS)
+            if not exists or leaves_site or (anchor and anchor not in anchors[led_to]):
+                broken.append(f"{page.relative_to(ROOT)}: {target}")
+    assert not broken

@@ -1,0 +1,241 @@
+"""The dialer with real sockets, TLS and a proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.dial import routes
+from souverix.dial.attempts import open_socket
+from souverix.dial.dialer import Dialer, Unreachable, run_blocking
+from souverix.trust.certificates import to_der
+from souverix.trust.channels import ClientTls, ListenerTls
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
+from tests.certificates import CertificateTree
+from tools.lab.http_proxy import HttpProxy
+from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
+
+ZONE = "edge-zone-a1"
+
+
+@dataclass
+class Hub:
+    """A controller's listeners at 127.0.0.2 and 127.0.0.3, and what names resolve to."""
+
+    port: int
+    tls: ClientTls
+    certificate: bytes
+    names: dict[str, list[str]]
+
+    def at(self, host: str) -> str:
+        return f"{host}:{self.port}"
+
+
+@pytest.fixture
+async def hub(
+    certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Hub]:
+    held = ReloadedCredentials(certificate_tree.controller(ZONE))
+    server = grpc.aio.server()
+    port = server.add_secure_port("127.0.0.2:0", ListenerTls(held).credentials())
+    server.add_secure_port(f"127.0.0.3:{port}", ListenerTls(held).credentials())
+    await server.start()
+    node = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
+    made = Hub(port, ClientTls.of(node, node.controller_name()), to_der(held.current.leaf), {})
+    real, over = socket.getaddrinfo, threading.Event()
+
+    def resolve(host: str | bytes, *arguments: Any, **options: Any) -> list[Any]:
+        if isinstance(host, str):
+            return real(host, *arguments, **options)
+        if host == b"hangs.example":
+            over.wait()
+        if host.decode() not in made.names:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [
+            each for ip in made.names[host.decode()] for each in real(ip, *arguments, **options)
+        ]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
+    yield made
+    over.set()
+    await server.stop(0)
+
+
+async def target_of(dialer: Dialer, hub: Hub, *addresses: str) -> routes.Route:
+    async with await dialer.open(addresses, hub.tls) as connection:
+        assert connection.is_ready()
+        return connection.route
+
+
+async def test_each_address_of_a_name_gets_its_turn_and_the_name_is_resolved_anew(hub: Hub) -> None:
+    name = hub.at("hub.example")
+    async with Dialer(environment={}) as dialer:
+        with pytest.raises(Unreachable, match="the name is not resolved"):
+            await dialer.open([name], hub.tls)
+        hub.names["hub.example"] = ["127.0.0.9", "127.0.0.2", "127.0.0.3"]
+        first = await target_of(dialer, hub, name)
+        assert dialer.refused(first)
+        second = await target_of(dialer, hub, name)
+        assert not dialer.refused(second)
+    assert {first.target, second.target} == {hub.at("127.0.0.2"), hub.at("127.0.0.3")}
+
+
+async def test_a_hint_is_followed_but_must_prove_the_name(
+    hub: Hub, certificate_tree: CertificateTree
+) -> None:
+    stranger = grpc.aio.server()
+    held = ReloadedCredentials(certificate_tree.controller("region-a"))
+    port = stranger.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
+    await stranger.start()
+    async with Dialer(environment={}) as dialer:
+        standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
+        assert dialer.refused(standby, f"127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
+            await dialer.open([standby.address], hub.tls)
+        assert dialer.refused(await target_of(dialer, hub, standby.address), hub.at("127.0.0.3"))
+        assert (await target_of(dialer, hub, standby.address)).target == hub.at("127.0.0.3")
+    await stranger.stop(0)
+
+
+async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> None:
+    async with TcpProxy("127.0.0.3", hub.port) as tunnel, Dialer(environment={}) as dialer:
+        tunnel.cut()
+        addresses = (tunnel.endpoint, hub.at("127.0.0.2"))
+        for _ in range(3):
+            standby = await target_of(dialer, hub, *addresses)
+            assert standby.target == hub.at("127.0.0.2")
+            dialer.refused(standby, hub.at("127.0.0.3"))
+
+
+async def test_a_slow_master_is_overtaken_by_its_standby_and_still_gets_one_handshake(
+    hub: Hub,
+) -> None:
+    async with TcpProxy("127.0.0.3", hub.port) as master, Dialer(environment={}) as dialer:
+        master.stall()
+        addresses = (master.endpoint, hub.at("127.0.0.2"))
+        for _ in range(3):
+            standby = await target_of(dialer, hub, *addresses)
+            assert standby.address == hub.at("127.0.0.2")
+            dialer.refused(standby, master.endpoint)
+        await until(lambda: master.connections == 1, "the master's connection")
+        (first,) = master.clients
+        master.heal()
+        while (connection := await dialer.open(addresses, hub.tls)).route == standby:
+            await connection.close()
+            dialer.refused(standby, master.endpoint)
+        async with connection:
+            assert [each.fileno() for each in master.clients] == [first.fileno()]
+
+
+async def test_a_name_that_hangs_delays_no_other_also_when_blocking(hub: Hub) -> None:
+    def dial() -> str:
+        dialer = Dialer(is_blocking=True, environment={})
+        connection = run_blocking(
+            dialer.open([hub.at("hangs.example"), hub.at("127.0.0.2")], hub.tls)
+        )
+        run_blocking(connection.close())
+        return connection.route.target
+
+    assert await asyncio.to_thread(dial) == hub.at("127.0.0.2")
+
+
+async def test_silence_is_named_when_the_time_is_up(hub: Hub) -> None:
+    async with TcpProxy("127.0.0.2", hub.port) as silent:
+        silent.swallow_replies()
+        with pytest.raises(Unreachable, match=r"no answer within 0\.3 s") as unreachable:
+            await Dialer().open([silent.endpoint], hub.tls, 0.3)
+        assert unreachable.value.timed_out
+        await until(lambda: not silent.connections, "the attempt to be closed")
+
+
+async def test_a_name_that_only_the_proxy_knows_is_reached(hub: Hub) -> None:
+    with HttpProxy({"hub.example": "127.0.0.2"}, "site:p@ss") as proxy:
+        dialer = Dialer(environment={"https_proxy": f"http://site:p%40ss@{proxy.endpoint}"})
+        route = await target_of(dialer, hub, hub.at("hub.example"))
+        assert await dialer.certificate([route.address]) == (route, hub.certificate)
+        assert proxy.asked == [route.address] * 2
+
+
+async def test_a_direct_path_that_works_is_kept_and_plain_text_never_goes_to_a_proxy(
+    hub: Hub,
+) -> None:
+    with HttpProxy({}) as proxy:
+        dialer = Dialer(environment={"https_proxy": proxy.endpoint})
+        assert (await target_of(dialer, hub, hub.at("127.0.0.2"))).proxy is None
+        with pytest.raises(Unreachable):
+            await dialer.open([hub.at("127.0.0.9")], None)
+        assert proxy.asked == []
+
+
+async def test_a_refused_connection_is_told_in_few_words(hub: Hub) -> None:
+    address = hub.at("127.0.0.9")
+    with pytest.raises(Unreachable, match=f"^{address}: (connect: )?Connection refused"):
+        await Dialer(environment={}).open([address], hub.tls)
+
+
+@pytest.mark.parametrize(
+    ("password", "advice"),
+    [("secret-2", "407: give USER:PASSWORD@"), ("secret-1", "403: it must allow CONNECT")],
+)
+async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
+    hub: Hub, password: str, advice: str
+) -> None:
+    with HttpProxy({}, "site:secret-1") as proxy:
+        dialer = Dialer(environment={"https_proxy": f"http://site:{password}@{proxy.endpoint}"})
+        for dial in (
+            dialer.open([hub.at("hub.example")], hub.tls),
+            dialer.certificate([hub.at("hub.example")]),
+        ):
+            with pytest.raises(
+                Unreachable, match=f"through the proxy {proxy.endpoint}.*{advice}"
+            ) as error:
+                await dial
+            assert "secret" not in str(error.value)
+
+
+async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    late, connecting, connected = socket.socket(), threading.Event(), threading.Event()
+
+    def connect(*_: Any) -> socket.socket:
+        connecting.set()
+        connected.wait()
+        return late
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    opening = asyncio.create_task(open_socket(routes.Route("far:1", "far:1")))
+    await until(connecting.is_set, "the attempt")
+    opening.cancel()
+    await asyncio.gather(opening, return_exceptions=True)
+    connected.set()
+    await until(lambda: late.fileno() == -1, "the socket to be closed")
+
+
+async def test_an_expired_certificate_is_named_whoever_has_it(
+    hub: Hub, certificate_tree: CertificateTree
+) -> None:
+    then = certificate_tree.made_at - timedelta(minutes=4)
+    expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, life=timedelta(minutes=1))
+    with pytest.raises(Unreachable, match="our certificate expired at"):
+        await Dialer().open(
+            [hub.at("127.0.0.2")], ClientTls.of(expired.read(), hub.tls.server_name)
+        )
+    server = grpc.aio.server()
+    credentials = ListenerTls(ReloadedCredentials(expired)).credentials()
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
+    with pytest.raises(Unreachable, match="its certificate has expired by this host's clock"):
+        await Dialer().open([f"127.0.0.1:{port}"], hub.tls)
+    await server.stop(0)

@@ -1,0 +1,35 @@
+"""A rollout of Debian packages, with a real agent and apt."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.machine import Machine
+from tests.process.rollout_sites import TO_2
+from tests.process.rollout_sites import federation as federation
+from tests.process.rollout_sites import site as site
+from tests.process.shipped_updaters import PACKAGES, updater_behind
+from tests.process.updated_nodes import Site
+from tests.small_disk import may_mount
+
+
+def test_packages_that_belong_together_fall_back_and_are_undone_together(site: Site) -> None:
+    if not may_mount(site.federation.directory):
+        pytest.skip("needs the permission to mount")
+    with Machine(site.federation.directory) as machine:
+
+        def installed() -> list[str]:
+            return machine.run("dpkg-query", "--show", "app", "app-common").split()[1::2]
+
+        machine.run("sh", "-ec", PACKAGES)
+        updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
+        node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
+        site.await_reports()
+        good = site.roll_out("good", *TO_2)
+        good.reaches("COMPLETED", succeeded=1)
+        assert installed() == ["2.0", "2.0"]
+        site.roll_out("bad", "--target-version", "3.0").reaches("PAUSED", failed=1)
+        assert installed() == ["2.0", "2.0"]
+        good.undo().reaches("COMPLETED", succeeded=1)
+        assert installed() == ["1.0", "1.0"]
+        node.stop()

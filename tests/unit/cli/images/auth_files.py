@@ -1,0 +1,21 @@
+"""Writes the credential files of container tools."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from souverix.cli.images.credentials import Login
+
+ALICE = Login("alice", "secret")
+
+
+def entry(login: Login) -> dict[str, str]:
+    return {"auth": login.basic.removeprefix("Basic ")}
+
+
+def written(path: Path, document: Any) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(document))
+    return path

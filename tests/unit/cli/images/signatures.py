@@ -1,0 +1,24 @@
+"""Builds the OCI artifacts that carry image signatures."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from securesystemslib.signer._crypto_signer import CryptoSigner
+
+from souverix.formats import oci
+from souverix.trust.evidence.envelopes import COSIGN_TYPE
+from tests.images import Blobs, Descriptor
+from tests.unit.controller.features.supply.signers import bundled, enveloped, statement
+
+BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
+
+
+def artifact(blobs: Blobs, *layers: Descriptor, **more: Any) -> Descriptor:
+    config = blobs.add("application/vnd.oci.empty.v1+json", {})
+    return blobs.add(oci.MANIFEST, {"schemaVersion": 2, "config": config, "layers": layers, **more})
+
+
+def signature_of(digest: str) -> bytes:
+    claim = statement(COSIGN_TYPE, {}, digest.partition(":")[2])
+    return bundled(enveloped(CryptoSigner.generate_ed25519(), claim)).document

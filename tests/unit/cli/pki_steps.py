@@ -1,0 +1,25 @@
+"""Runs `souverixctl pki` in a temporary directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.exit_codes import ExitCode
+from tests.unit.cli.scripted import Ran, ctl
+
+PASSPHRASE = "correct horse battery"
+
+
+@pytest.fixture
+def at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "secret").write_text(PASSPHRASE + "\n")
+    return tmp_path
+
+
+async def pki(*arguments: str) -> Ran:
+    ran = await ctl("pki", *arguments)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    return ran

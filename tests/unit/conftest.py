@@ -1,0 +1,13 @@
+"""Asynchronous unit tests run on the virtual clock."""
+
+from __future__ import annotations
+
+import inspect
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _clock_for_coroutines(request: pytest.FixtureRequest) -> None:
+    if inspect.iscoroutinefunction(request.function):
+        request.getfixturevalue("clock")

@@ -1,0 +1,18 @@
+"""Waits for attention items about advisory feeds."""
+
+from __future__ import annotations
+
+from souverix.v1 import attention_pb2
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+KINDS = (attention_pb2.ATTENTION_KIND_FEED_OLD, attention_pb2.ATTENTION_KIND_FEED_UPDATE_FAILED)
+
+
+async def items_say(place: Controller, *texts: str) -> None:
+    async def matching() -> bool:
+        reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+        said = [each.cause for each in reply.items if each.kind in KINDS]
+        return len(said) == len(texts) and all(text in " ".join(said) for text in texts)
+
+    await until(matching, f"items with {texts}")

@@ -1,0 +1,64 @@
+"""Calls write methods and checks their audit entries."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message_factory import GetMessageClass
+
+from controller.auth.methods import CONTRACT
+from souverix.v1 import audit_pb2
+from tools.lab.stubs import Stub
+
+METHODS = {
+    method.name: method
+    for module in CONTRACT
+    if module.DESCRIPTOR.package == "souverix.v1"
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+#: They carry events or files, and change no value themselves.
+WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle"}
+OF_REPLICAS = {"DeleteReplica"}
+
+
+class Auditor:
+    """Calls methods, and checks the entry of each."""
+
+    def __init__(self, stub: Stub) -> None:
+        self.stub = stub
+        self.checked: set[str] = set()
+
+    async def call(self, method: str, why: str = "", /, **fields: Any) -> Any:
+        described = METHODS[method]
+        request = GetMessageClass(described.input_type)(**fields)
+        metadata = [("souverix-principal", "user:operator"), ("souverix-client", "console")]
+        if why and "reason" in described.input_type.fields_by_name:
+            request.MergeFrom(type(request)(reason=why))
+        else:
+            metadata.append(("souverix-reason", why))
+        sent = iter([request]) if described.client_streaming else request
+        call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
+        return [each async for each in call] if described.server_streaming else await call
+
+    async def __call__(self, method: str, verb: str, change: str, /, **fields: Any) -> Any:
+        """`change` is a part of "FIELD: OLD -> NEW"."""
+        why = f"reason for {method} {verb}"
+        reply = await self.call(method, why, **fields)
+        record = (
+            (await self.call("ListAuditEntries", action=verb, principal="operator"))
+            .entries[0]
+            .record
+        )
+        if spec_reason := getattr(fields.get("spec"), "reason", ""):
+            why += f"; {spec_reason}"
+        assert (record.principal, record.justification) == ("user:operator", why)
+        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
+        assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+        assert "/" in record.resource
+        if "name" in fields and method != "RestoreConflictValue":
+            assert record.resource == fields["name"]
+        changes = [f"{each.field}: {each.old_value} -> {each.new_value}" for each in record.changes]
+        assert method in WITHOUT_VALUES or any(change in each for each in changes)
+        self.checked.add(method)
+        return reply

@@ -1,3 +1,0 @@
-from tests.unit.controller.features.replicas.replicated import replicas
-
-__all__ = ["replicas"]

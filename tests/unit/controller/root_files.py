@@ -1,0 +1,32 @@
+"""Writes and edits the files of a root controller."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan, Setup
+
+ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
+
+
+@pytest.fixture
+def laid_out(tmp_path: Path) -> Iterator[LocalFederation]:
+    """The files of a root's controller, nothing started."""
+    with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
+        yield federation
+
+
+def edit(federation: LocalFederation, old: str, new: str) -> None:
+    path = federation.config_path("global")
+    text = path.read_text()
+    assert old in text
+    path.write_text(text.replace(old, new))
+
+
+def genesis_that_is_none(federation: LocalFederation) -> str:
+    (federation.directory / "genesis.bin").write_bytes(b"\xff\xff")
+    return "holds no genesis"

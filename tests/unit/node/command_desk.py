@@ -1,0 +1,105 @@
+"""Delivers commands to an agent's command handler and collects the results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.settings import DecommissioningSettings
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.ledger import Ledger
+from souverix.node.work.actions import Workers
+from souverix.node.work.applier import Applier
+from souverix.node.work.collected_logs import CollectedLogs
+from souverix.node.work.commands import Commands
+from souverix.node.work.components import Components
+from souverix.node.work.decommissioning import DecommissionHooks
+from souverix.node.work.payloads import fetch
+from souverix.node.work.reporter import Reporter
+from souverix.node.work.scripts import Scripts
+from souverix.payloads.download import download
+from souverix.v1 import node_pb2
+from tests.unit.node.made_up import NODE, SetClock, database
+from tools.lab.waiting import until
+
+
+class Desk:
+    """Commands with all they need, and the ids of those that finished."""
+
+    def __init__(self, path: Path) -> None:
+        store = database(path)
+        identity = Identity(store, NODE)
+        clock = SetClock().clock()
+        configuration = ConfigurationStore(path / "config", store, NODE)
+        components = Components(path, {}, "")
+        self.backlog = Backlog(store, identity)
+        self.log = path / "gateway.log"
+        logs = CollectedLogs([str(self.log)], path)
+        self.script = path / "script"
+        scripts = Scripts({"clean": str(self.script)}, path)
+        reporter = Reporter(
+            SyntheticHost(NODE, 1),
+            identity,
+            self.backlog,
+            configuration,
+            software_version="",
+            clock=clock,
+            chance=lambda: 0.5,
+            on_append=lambda: None,
+            components=components,
+            max_report_age_s=3600.0,
+            collected_logs=logs.kept,
+        )
+        applier = Applier(
+            reporter,
+            components,
+            partial(fetch, source=partial(download, (), lambda: None)),
+            lambda: True,
+        )
+        self.finished: list[str] = []
+        self.ledger = Ledger(store, NODE)
+        programs = DecommissionHooks(DecommissioningSettings(), path, NODE)
+        self.restarts = 0
+        workers = Workers(applier, programs, scripts, logs, self.restart)
+        self.commands = Commands(self.ledger, workers, self.finished.append)
+
+    def restart(self) -> None:
+        self.restarts += 1
+
+    def reported(self) -> node_pb2.ActualState:
+        """The newest report of the actual state."""
+        reports = [self.backlog.next_after(number) for number in range(self.backlog.waiting)]
+        states = [each.actual_state for each in reports if each and each.HasField("actual_state")]
+        return states[-1]
+
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        stop = asyncio.Event()
+        work = asyncio.create_task(self.commands.run(stop))
+        try:
+            yield
+        finally:
+            stop.set()
+            await work
+
+    async def result_of(self, frame: nodelink_pb2.CommandFrame) -> nodelink_pb2.CommandResult:
+        async with self.working():
+            self.commands.receive(frame)
+            await until(lambda: frame.command_id in self.finished)
+        result = self.ledger.result(frame.command_id)
+        assert result is not None
+        return result
+
+
+@pytest.fixture
+def desk(tmp_path: Path) -> Desk:
+    return Desk(tmp_path)

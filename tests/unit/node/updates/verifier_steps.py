@@ -1,0 +1,32 @@
+"""Pinned signers, and requests to a node's release verifier."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+from souverix.node.updates.records import Grade, Release, Target
+from souverix.node.updates.verdicts import Answer, Question
+from souverix.node.updates.verifier import answer
+from souverix.trust.documents import sha256_digest
+from tests.signers import Signer, pins
+
+BUILD, VENDOR, STRANGER = map(Signer, ("build", "vendor", "stranger"))
+SECTIONS = (BUILD.pinned("app", "tool"), VENDOR.pinned("modem"))
+PINS, DEMANDING = pins(*SECTIONS), pins(*SECTIONS, require_statement=["app"])
+DIGEST, OTHER = sha256_digest(b"2.0"), sha256_digest(b"other")
+
+
+def target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
+    signatures = tuple(base64.b64encode(each).decode() for each in documents)
+    release = {"digest": DIGEST, "signatures": signatures, **release}
+    return Target(version="2.0", payload=payload, release=Release(**release))
+
+
+def ask(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> Answer:
+    return answer(Question(component=component, pins=text, target=desired, **ledger))
+
+
+def grade_of(found: Answer) -> tuple[Grade, str, int]:
+    assert found.proof is not None, found
+    return found.proof.grade, found.proof.signer, found.proof.counter

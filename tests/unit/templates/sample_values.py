@@ -1,0 +1,13 @@
+"""Values for rendering templates in tests."""
+
+from __future__ import annotations
+
+VALUES = {
+    "port": 6379.0,
+    "ratio": 0.5,
+    "on": True,
+    "keys": 3.0,
+    "password": "a&b<c",
+    "two": "a\nb",
+    "hosts": {"x\ny": 1},
+}
