@@ -290,7 +290,7 @@ def _listener_at(
     while isinstance(server := _servers.get(address), MemoryLink):
         address = server.target
     if server is None:
-        raise ConnectionError(f"nothing listens on {address}")
+        raise ConnectionError("Connection refused")
     if caller is not None and server.machine in caller.unreachable:
         raise ConnectionError("No route to host")
     return server, server.listeners[address]

@@ -126,7 +126,7 @@ class Uplink:
                 size_bytes += len(piece.data)
                 yield piece
         if size_bytes >= MIN_SAMPLE_BYTES and not limits.max_kib_per_s:
-            took_s = time.monotonic() - begin_s
+            took_s = max(time.monotonic() - begin_s, 0.001)  # A coarse clock may not have ticked.
             self._kbps = max(1, round(size_bytes * 8 / 1000 / took_s))
 
 

@@ -20,6 +20,7 @@ from souverix.client.errors import BadInput
 from souverix.formats import oci
 from tests.certificates import CertificateTree
 from tests.conftest import find_program
+from tests.process.cli.images.conftest import scripted as scripted
 from tests.processes import ProcessStarter
 from tests.registry import Registry, SignedImage
 from tests.unit.cli.images.auth_files import ALICE, entry, written

@@ -26,6 +26,8 @@ def _own_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "contexts.toml"))
+    # Completion joins a thread in real time, which must not time out on a busy machine.
+    monkeypatch.setattr("souverix.cli.completion.MAX_WAIT_S", 60.0)
 
 
 @pytest.fixture

@@ -22,6 +22,8 @@ LINE = re.compile(
 
 def lines_in(path: Path) -> Iterator[list[str]]:
     text = path.read_text(errors="replace")
+    if "souverixctl" not in text and "{ctl}" not in text:
+        return
     text = re.sub(r"[ \t]*\\\n\s*", " ", text)  # continued in a shell
     text = re.sub(r'(?<= )"\n\s*f?"|"\n\s*f?"(?= )', "", text)  # continued in Python
     text = re.sub(r"\{\{.*?\}\}", ANY, text)  # a template

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import csv
 import json
-import time
 
 import grpc
 import pytest
 
-from souverix.cli import completion, verbs
+from souverix.cli import verbs
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.selectors import parse_selector
 from souverix.client.errors import BadInput
@@ -19,7 +18,6 @@ from tests.unit.cli.scripted import (
     Answer,
     Fail,
     ScriptedController,
-    Silence,
     completions,
     ctl,
     verbs_of,
@@ -156,23 +154,6 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
     assert await completions(f"--server {address} delete node", "edge") == ["edge-7", "edge-8"]
     assert controller.requests(node_pb2.ListNodesRequest)[0].filter == 'id = "edge*"'
     assert await completions(f"get commands --server {address} --node", "edge-7") == ["edge-7"]
-
-
-@pytest.mark.parametrize("answer", [END, Silence()])
-async def test_completion_is_quick_and_silent_without_an_answer(
-    serve: Serve,
-    controller: ScriptedController,
-    answer: Fail | Silence,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    monkeypatch.setattr(completion, "MAX_WAIT_S", 0.5)
-    controller.on(node_pb2.ListNodesRequest, answer)
-    address = await serve(controller)
-    began_s = time.monotonic()
-    assert await completions(f"delete node --timeout 1m --server {address}", "") == []
-    assert time.monotonic() - began_s < 10
-    assert capsys.readouterr() == ("", "")
 
 
 def test_every_get_has_the_formats_and_takes_or_explains_l_and_w() -> None:

@@ -5,55 +5,15 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 
 from controller import app
 from controller.config.sections import ControllerConfig
 from controller.diagnosis.commands import check_command
 from controller.eventlog.errors import LogRefused
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
-from souverix.internal.v1 import facts_pb2
-
-
-def invoke(*arguments: str | Path) -> Result:
-    return CliRunner().invoke(main, [str(a) for a in arguments])
-
-
-@pytest.fixture
-def made(tmp_path: Path) -> Path:
-    """The files of a new federation, made as the help says."""
-    root_key = invoke("keygen", "--out", tmp_path / "root.pem")
-    assert root_key.exit_code == 0
-    assert invoke("keygen", "--out", tmp_path / "global.pem").exit_code == 0
-    genesis = invoke(
-        *("genesis", "--root-key", tmp_path / "root.pem", "--key", tmp_path / "global.pem"),
-        *("--controller", "global-control", "--out", tmp_path / "genesis.bin"),
-    )
-    assert genesis.exit_code == 0
-    assert genesis.output == root_key.output
-    (tmp_path / "global.toml").write_text(
-        f"""
-        [controller]
-        id = "global-control"
-        domain = "global"
-        data_dir = "{tmp_path / "data"}"
-        [log]
-        kind = "sqlite"
-        [trust]
-        signing_key = "{tmp_path / "global.pem"}"
-        root_public_key = "{root_key.output.strip()}"
-        genesis = "{tmp_path / "genesis.bin"}"
-        """
-    )
-    return tmp_path
-
-
-def test_a_new_federation_is_made_as_the_help_says(made: Path) -> None:
-    checked = invoke("check", "--config", made / "global.toml")
-    assert checked.exit_code == 0
-    assert "controller global-control of domain global" in checked.output
-    genesis = facts_pb2.Genesis.FromString((made / "genesis.bin").read_bytes())
-    assert genesis.domain == "global"
+from tests.unit.controller.genesis_files import invoke
+from tests.unit.controller.genesis_files import made as made
 
 
 def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(made: Path) -> None:

@@ -46,6 +46,8 @@ from tests.unit.controller.nodelink.attestation_steps import (
     state_of,
     statement,
 )
+from tests.unit.controller.nodelink.conftest import directory as directory
+from tests.unit.controller.nodelink.conftest import served as served
 from tests.unit.controller.nodelink.drift_steps import write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.node.made_up import NODE, running_agent

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.controller.features.replicas.replicated import Replicas, replicas  # noqa: F401
 
 from controller.features.advisories.feeds import distribution
 from controller.features.advisories.feeds.live import LiveFeeds
 from tests.feeds import import_at
+from tests.process.controller.replicas.replicated import Replicas
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 from tools.lab.waiting import until
 
@@ -19,7 +19,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(distribution, "INTERVAL_S", 0.05)
 
 
-async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:  # noqa: F811
+async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:
     second = await replicas.start("r2")
     await replicas.in_step("r1")
     assert not (await import_at(replicas.stubs["r1"], archive(1, 3, GO))).lacking_replicas

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import time
-from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
-from controller.fleet.attestation.challenges import Challenges
-from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.codec import ASPECTS
@@ -210,10 +207,7 @@ async def test_a_flood_of_refused_statements_is_audited_once(served: Controller)
     assert len(refusals(served)) == 1
 
 
-async def test_a_node_that_does_not_answer_is_unknown(
-    directory: Directory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(attestation, "Challenges", partial(Challenges, ttl_s=0.05))
+async def test_a_node_that_does_not_answer_is_unknown(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         await expect(served, "program")

@@ -2,49 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Callable
-from typing import Any
 
-import grpc
 import pytest
 
-from controller.nodelink.relay.stream import MAX_ANSWERS
 from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import key_of, recorded_of
+from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.deposit_steps import answered, deposit
+from tests.unit.controller.nodelink.deposit_steps import behind as behind
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
-from tools.lab.waiting import DEADLINE_S, until
-
-#: What a node is sent that a relay does not read: many times the window of a stream.
-FRAMES, FRAME_BYTES = 100, 100_000
-
-
-@pytest.fixture
-async def behind(served: Controller, relay: ScriptedRelay) -> None:
-    """The node n1 came through the relay, and is away."""
-    await relay.bring(0, "n1")
-    await recorded_of(served, "n1")
-    await relay.close(0)
-    assert (await relay.hear_node(0)).HasField("closed")
-
-
-def deposit(
-    *reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any
-) -> relay_pb2.Deposit:
-    """What a relay kept of a node, as the node's agent signed it."""
-    batch = batch_of(node, source, *reports, **fields)
-    return relay_pb2.Deposit(node=node, source=source, batch=batch)
-
-
-async def answered(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
-    await relay.say(deposit=said)
-    return await relay.hear_kind("deposit")
 
 
 @pytest.mark.usefixtures("behind")
@@ -178,34 +149,3 @@ async def test_a_deposit_stops_before_values_that_only_the_node_has(
     ack = await answered(relay, deposit(report(1, "v1"), named))
     assert ack.sequence == 1
     assert "report 2 names blobs" in ack.problem
-
-
-# A relay that does not read.
-
-
-@pytest.mark.usefixtures("behind")
-async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
-    served: Controller, relay: ScriptedRelay
-) -> None:
-    [stream] = served.host.relay_links.streams.values()
-    # More than a connection holds that nobody reads from. Only answers bypass the send window.
-    for _ in range(FRAMES):
-        stream.answer(
-            relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
-        )
-    await relay.say(deposit=deposit(report(1, "v1")))
-    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
-    said = 0
-    async with asyncio.timeout(DEADLINE_S):
-        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            while served.host.relay_links.streams:
-                said += 1
-                await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
-        await until(lambda: not served.host.relay_links.streams)
-    assert said > MAX_ANSWERS - FRAMES
-    again = ScriptedRelay(served)
-    await again.greet()
-    offset = served.replica.state.next_offset
-    ack = await answered(again, deposit(report(1, "v1")))
-    assert (ack.sequence, ack.problem) == (1, "")
-    assert served.replica.state.next_offset == offset

@@ -321,6 +321,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
     # One that never vouched here, and is known to be the node's.
     await revoke(served.leaf(Kind.NODE, "n1"), "node:n1")
     assert "was revoked" in await problem()
+    await served.clock.advance(seconds=1)
     assert (await relay.bring(2, "n1", vouching=other)).HasField("welcome")
     await relay.close(2)
     assert await problem() == ""

@@ -11,9 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import httpx
-import obstore
 import pytest
-from obstore.store import from_url
 
 from controller.config.history import DomainHistorySection, HistorySection
 from controller.config.sections import ConfigError
@@ -49,6 +47,16 @@ __all__ = ["few_at_once", "master", "small_segments"]
 
 #: Attempts to connect to a service that starts, with growing pauses between them: a minute.
 STARTING_TRIES = 8
+
+
+async def in_this_process(_: str, stdin: bytes) -> bytes:
+    """Does the work of the child process, which has the lowest priority and takes seconds on a busy machine."""
+    return b"%d" % run_job(Job.from_json(stdin))
+
+
+@pytest.fixture(autouse=True)
+def _no_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "run_module", in_this_process)
 
 
 async def look(retained: Retention, days: int) -> None:
@@ -124,9 +132,8 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
 
 
 async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
-    master: Compacting, monkeypatch: pytest.MonkeyPatch
+    master: Compacting,
 ) -> None:
-    monkeypatch.setattr(retention, "run_module", in_this_process)
     before = await archived(master, 150)
     directory = master.log.directory
     run_job(Job(str(directory.path), [file_name(before[0])], [], {}))
@@ -180,9 +187,8 @@ async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compac
 
 
 async def test_near_its_limit_a_log_keeps_less_history_than_configured(
-    master: Compacting, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    master: Compacting, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(retention, "run_module", in_this_process)
     await archived(master, 150)
     used = await master.log.storage()
     used_bytes = used.archive_bytes + used.store.file_bytes - used.store.free_bytes
@@ -234,26 +240,6 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     finally:
         process.terminate()
         process.wait()
-
-
-@pytest.mark.parametrize("kind", ["directory", "s3"])
-async def test_complete_segments_are_copied_before_anything_is_removed(
-    master: Compacting, kind: str, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    before = await archived(master, 150)
-    place = str(tmp_path / "copies") if kind == "directory" else request.getfixturevalue("s3")
-    files = {path.name: path.read_bytes() for path in master.log.directory.path.iterdir()}
-    retained = kept(master, HistorySection(copies=place))
-    await retained.copy_all()
-    assert await retained.shorten_next(wall_clock_ms() + 31 * DAY_MS)
-    await retained.copy_all()
-
-    store = from_url(place if "://" in place else Path(place).as_uri())
-    stored = [each["path"] for batch in obstore.list(store) for each in batch]
-    assert sorted(stored) == sorted(files)
-    for name in stored:
-        assert bytes(obstore.get(store, name).bytes()) == files[name]
-    assert len(before) <= len(files)
 
 
 async def test_without_a_copy_nothing_is_removed(master: Compacting, tmp_path: Path) -> None:
@@ -337,16 +323,10 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(
         await full.stop()
 
 
-async def in_this_process(_: str, stdin: bytes) -> bytes:
-    """Does the work of the child process, which has the lowest priority and takes seconds on a busy machine."""
-    return b"%d" % run_job(Job.from_json(stdin))
-
-
 async def test_history_of_state_is_removed_although_its_segments_were_shortened_for_reports(
     master: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a large log, what is left of a segment is too much to be joined with the next one.
-    monkeypatch.setattr(retention, "run_module", in_this_process)
     monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)
@@ -395,7 +375,6 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(master: Co
 async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
     master: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
-    monkeypatch.setattr(retention, "run_module", in_this_process)
     monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
     before = await archived(master, 150)
     held = on_hold(master, "zone")

@@ -34,6 +34,7 @@ from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_UNKNOWN as UNKNOWN
 from souverix.v1.rotation_pb2 import AdvanceRotationRequest, StartRotationRequest
+from tests.clock import Clock
 from tests.unit.controller.features.rotation.rotating import (
     REGION,
     ROOT,
@@ -229,11 +230,13 @@ async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) 
             assert (await refusal(bob.call, request, at)).reason == "ACCESS_DENIED"
 
 
-async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree) -> None:
+async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().stolen_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
+    await clock.advance(seconds=1)
     since.GetCurrentTime()
+    await clock.advance(seconds=1)
     planted, planted_key = await tree.add_node(ZONE, "planted")
     thief = Operator(tree.federation, ZONE)
     token = enrollment_pb2.CreateJoinTokenRequest(domain=ZONE)
@@ -267,11 +270,15 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree) -> Non
     await recovered(tree, honest, honest_key)
 
 
-async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(tree: Tree) -> None:
+async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
+    tree: Tree, clock: Clock
+) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().stolen_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
+    await clock.advance(seconds=1)
     since.GetCurrentTime()
+    await clock.advance(seconds=1)
     planted, planted_key = await tree.add_node(ZONE, "planted")
     await to_thread(operator.start, ZONE)
     await to_thread(operator.advance, ZONE, SWITCH)
@@ -285,13 +292,15 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     await recovered(tree, honest, honest_key)
 
 
-async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree) -> None:
+async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
     operator, since = tree.operator, StartRotationRequest().stolen_time
     own, agent_key = await tree.add_node(ZONE, "n1")
     thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()
     forged = operator.root.issue(key.public_key(), Kind.USER, "operator", datetime.now(UTC))
     write_identity(thief.directory, to_pem(key), [forged])
+    await clock.advance(seconds=1)
     since.GetCurrentTime()
+    await clock.advance(seconds=1)
     start = StartRotationRequest(domain=ROOT, stolen_time=since)
     assert (await refusal(operator.call, start)).reason == "ROTATION_LOCKS_CALLER_OUT"
 

@@ -23,7 +23,6 @@ from souverix.v1 import controller_pb2
 from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
 from souverix.v1.domain_pb2 import DomainSpec
 from tests.feeds import import_at
-from tests.process.controller.replicas.replicated import Replicas, replicas  # noqa: F401
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.features.supply.sboms import running

@@ -1,0 +1,37 @@
+"""Shell completion gives up on a controller that does not answer. Its timeout runs in real time."""
+
+from __future__ import annotations
+
+import time
+
+import grpc
+import pytest
+
+from souverix.cli import completion
+from souverix.v1 import node_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import (
+    Fail,
+    ScriptedController,
+    Silence,
+    completions,
+)
+
+END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
+
+
+@pytest.mark.parametrize("answer", [END, Silence()])
+async def test_completion_is_quick_and_silent_without_an_answer(
+    serve: Serve,
+    controller: ScriptedController,
+    answer: Fail | Silence,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(completion, "MAX_WAIT_S", 0.5)
+    controller.on(node_pb2.ListNodesRequest, answer)
+    address = await serve(controller)
+    began_s = time.monotonic()
+    assert await completions(f"delete node --timeout 1m --server {address}", "") == []
+    assert time.monotonic() - began_s < 10
+    assert capsys.readouterr() == ("", "")

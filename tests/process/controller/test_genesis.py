@@ -1,0 +1,17 @@
+"""`check`, which binds the listeners, accepts the files from `keygen` and `genesis`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.internal.v1 import facts_pb2
+from tests.unit.controller.genesis_files import invoke
+from tests.unit.controller.genesis_files import made as made
+
+
+def test_a_new_federation_is_made_as_the_help_says(made: Path) -> None:
+    checked = invoke("check", "--config", made / "global.toml")
+    assert checked.exit_code == 0
+    assert "controller global-control of domain global" in checked.output
+    genesis = facts_pb2.Genesis.FromString((made / "genesis.bin").read_bytes())
+    assert genesis.domain == "global"

@@ -1,0 +1,53 @@
+"""A relay that stops reading its stream, with real HTTP/2 flow control."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import grpc
+import pytest
+
+from controller.nodelink.relay.stream import MAX_ANSWERS
+from federation.events.aspects import ACTUAL_STATE
+from souverix.agent.v1 import relay_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.conftest import directory as directory
+from tests.unit.controller.nodelink.conftest import relay as relay
+from tests.unit.controller.nodelink.conftest import served as served
+from tests.unit.controller.nodelink.deposit_steps import answered, deposit
+from tests.unit.controller.nodelink.deposit_steps import behind as behind
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, report
+from tools.lab.waiting import DEADLINE_S, until
+
+#: What a node is sent that a relay does not read: many times the window of a stream.
+FRAMES, FRAME_BYTES = 100, 100_000
+
+
+@pytest.mark.usefixtures("behind")
+async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
+    served: Controller, relay: ScriptedRelay
+) -> None:
+    [stream] = served.host.relay_links.streams.values()
+    # More than a connection holds that nobody reads from. Only answers bypass the send window.
+    for _ in range(FRAMES):
+        stream.answer(
+            relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
+        )
+    await relay.say(deposit=deposit(report(1, "v1")))
+    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
+    said = 0
+    async with asyncio.timeout(DEADLINE_S):
+        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            while served.host.relay_links.streams:
+                said += 1
+                await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
+        await until(lambda: not served.host.relay_links.streams)
+    assert said > MAX_ANSWERS - FRAMES
+    again = ScriptedRelay(served)
+    await again.greet()
+    offset = served.replica.state.next_offset
+    ack = await answered(again, deposit(report(1, "v1")))
+    assert (ack.sequence, ack.problem) == (1, "")
+    assert served.replica.state.next_offset == offset
