@@ -360,9 +360,13 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
 
 def test_a_second_agent_of_the_same_node_is_refused(fleet: Fleet) -> None:
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
-    goodbye = _greet(fleet.federation, ZONE, NODE)
-    assert goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
-    assert NODE in goodbye.message
+    second = fleet.federation.start_agent(ZONE, NODE, name="second")
+
+    @eventually
+    def _() -> None:
+        assert f"not accepted as the agent of {NODE}" in second.log_path.read_text()
+
+    second.stop()
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
 
 

@@ -69,7 +69,9 @@ def test_a_copied_disk_reveals_no_secret(
 
     def updates() -> list[str]:
         record = json.loads((state / "components/app/record.json").read_text())
-        return [each["state"] for each in (record["update"], *record["history"]) if each]
+        return [
+            each["state"] for each in (record.get("update"), *record.get("history", ())) if each
+        ]
 
     def switch_off() -> None:
         agent.stop()

@@ -24,11 +24,13 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
+from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import line, report
 from tools.benchmarks.resident import cost
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
-from tools.lab.link_proxy import LinkProxy, linked_zone
+from tools.lab.layout import DomainPlan, Setup
+from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, ZONE = "global", "zone"
@@ -50,10 +52,14 @@ PATIENCE_S = (0.0005, 0.002, 0.01, 0.2)
 
 def run(duration_s: float = DURATION_S) -> dict[str, Any]:
     """Returns the memory at the end, and how much each controller has grown since the first sixth of the time."""
+    plans = [DomainPlan(TOP, log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     with (
         tempfile.TemporaryDirectory(prefix="souverix-soak-") as path,
-        linked_zone(Path(path), TOP, ZONE) as (link, federation),
+        BenchmarkFederation(Path(path), plans, setup=Setup.PLAINTEXT) as federation,
+        LinkProxy(federation.address(TOP)) as link,
     ):
+        federation.configure(ZONE, f'parent.addresses = ["{link.endpoint}"]')
+        federation.start_all()
         resident = list(_samples(link, federation, duration_s))
     settled, ended = resident[int(len(resident) * SETTLED)], resident[-1]
     return report(
