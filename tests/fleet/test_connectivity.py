@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
+import pytest
+
+from controller.nodelink.session.identification import Identification
 from souverix.v1 import (
     connectivity_pb2,
     node_pb2,
@@ -55,3 +59,21 @@ def test_only_an_announced_shutdown_makes_a_node_disconnected(fleet: Fleet) -> N
     fleet.advance(seconds=3)
     assert root.node_ids("mode = DISCONNECTED") == ["edge-1"]
     assert root.node("edge-1").connectivity.link.reason == "agent_stopped"
+
+
+def test_an_agent_redials_at_once_if_leadership_ends_during_its_handshake(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prove = Identification.prove
+
+    async def lose_leadership_once(identification: Identification, *arguments: Any) -> None:
+        monkeypatch.setattr(Identification, "prove", prove)
+        await prove(identification, *arguments)
+        await identification.journal.close()
+
+    monkeypatch.setattr(Identification, "prove", lose_leadership_once)
+    node = fleet.add_node("edge-1")
+    fleet.advance(seconds=15)
+
+    assert fleet.root.node_ids("mode = LIVE") == ["edge-1"]
+    assert "no longer the master" in node.log

@@ -11,6 +11,7 @@ import logging
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from controller.auth.client_identity import current_client
@@ -39,6 +40,7 @@ from controller.nodelink.session.signed_frames import SignedFrames
 from controller.nodelink.session.visits import answer_leave_request, connect_interval_s
 from controller.nodelink.session_states import Session, SessionState, Step
 from controller.replica.blobs import BlobStoreError
+from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
@@ -55,6 +57,31 @@ Response = nodelink_pb2.ConnectResponse
 #: Length of nonces and session tokens. Both are random and long enough never to repeat.
 NONCE_BYTES = 32
 TOKEN_BYTES = 16
+
+
+@asynccontextmanager
+async def _while_leading(journal: Journal) -> AsyncIterator[None]:
+    """Interrupts the block with `ConnectionRejected` if the replica loses its leadership.
+
+    After such a loss, `commit` waits to be cancelled. A handshake has no link yet whose end would cancel it.
+    """
+    scope, is_active = asyncio.timeout(None), True
+
+    def interrupt(_: object) -> None:
+        if is_active:
+            scope.reschedule(0)
+
+    journal.failed.add_done_callback(interrupt)
+    try:
+        async with scope:
+            yield
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE) from None
+    finally:
+        is_active = False
+        journal.failed.remove_done_callback(interrupt)
 
 
 class AgentSession:
@@ -95,7 +122,8 @@ class AgentSession:
             identification = Identification(
                 self._link_manager, journal, hello, self._peer, self._relay
             )
-            home = await identification.check_hello()
+            async with _while_leading(journal):
+                home = await identification.check_hello()
             await identification.wait_for_turn(home)
             identification.check_unchanged(home)
             nonce = secrets.token_bytes(NONCE_BYTES)
@@ -103,7 +131,10 @@ class AgentSession:
             yield self._challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
-            async with self._link_manager.admission.places.take(Stage.PROOF):
+            async with (
+                self._link_manager.admission.places.take(Stage.PROOF),
+                _while_leading(journal),
+            ):
                 identification.check_unchanged(home)
                 await identification.prove(home, nonce, proof)
                 reconnect = await self._open(identification, home)
