@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import asdict, dataclass, field, is_dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
@@ -431,7 +431,7 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
 
 def encode_record(record: Target | Record) -> bytes:
     """Returns the content of the file of a target or a record."""
-    return json.dumps(record, indent=1, default=_table_of).encode()
+    return json.dumps(asdict(record), indent=1).encode()
 
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
@@ -440,15 +440,6 @@ def parse_record(content: bytes, kind: type[T], file: Path) -> T:
     if not isinstance(table, dict):
         raise ValueError(f"{file} holds no record")
     return from_table(kind, _without_unknown_fields(kind, table), f"{file}: ")
-
-
-def _table_of(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass that differ from their defaults."""
-    return {
-        declared.name: content
-        for declared in fields(value)
-        if (content := getattr(value, declared.name)) != declared.default
-    }
 
 
 def _without_unknown_fields(hint: Any, value: Any) -> Any:

@@ -13,7 +13,7 @@ async def test_who_runs_names_a_few_of_what_was_built_from_a_source(
     serve: Serve, controller: ScriptedController
 ) -> None:
     node = artifact_pb2.NodeExposure(
-        node="n1", purls=[f"pkg:deb/debian/lib{n}@1" for n in range(5)]
+        node="n1", components=[{"purls": [f"pkg:deb/debian/lib{n}@1" for n in range(5)]}]
     )
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node])
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)

@@ -168,6 +168,15 @@ def test_the_files_that_updaters_wrote_under_the_agent_are_taken_over(host: Host
     assert (earlier / "current/program").exists()  # A running component may use it.
 
 
+def test_the_service_refuses_a_pre_release_state_directory(host: Host) -> None:
+    (host.state / "agent.db").touch()
+    before = set(host.state.rglob("*"))
+    host.start()
+    wait_until(lambda: "pre-release build" in host.log, "the refusal")
+    assert "Traceback" not in host.log
+    assert set(host.state.rglob("*")) == before
+
+
 def test_the_agent_cannot_give_files_to_an_updater_later(host: Host) -> None:
     (host.path / "state-updates/components").mkdir(parents=True)
     (host.component / "files").mkdir()
