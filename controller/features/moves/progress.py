@@ -8,6 +8,7 @@ from controller.features.moves.obstacles import must_follow
 from controller.fleet.attestation.bindings import in_force
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
+from controller.fleet.revocation.nodes import is_node_revoked
 from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_of
 from federation.state.moves import reply_to
@@ -37,7 +38,10 @@ def move_message(state: State, move: DomainMove) -> move_pb2.Move:
 
 
 def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterator[str]:
-    """Yields the ids of those nodes whose agents have not shown a certificate of the successor yet."""
+    """Yields the IDs of the nodes whose agents have not presented a certificate of the successor yet.
+
+    Nodes with a revoked certificate are skipped, because they can never obtain one.
+    """
     for subject in subjects:
         shown = facts.winner(Key(move.successor, subject, TRUST_CHAIN))
         node = subject.partition("/")[2]
@@ -45,7 +49,9 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
             shown.event().HasField("moved_from") if shown else _has_enrolled(facts, move, node)
         )
         if is_former and must_follow(facts, move.successor, subject):
-            yield node
+            chain = shown.body() if shown else None
+            if not is_node_revoked(facts, move.successor, subject, chain):
+                yield node
 
 
 def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
