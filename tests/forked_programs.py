@@ -137,6 +137,9 @@ def _become(
         os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND), descriptor)
     os.environ.clear()
     os.environ.update(environment)
+    if module == "controller.main":
+        # The module sets this on import, but that was in the fork server. gRPC's fork handlers can hang a controller.
+        os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     sys.argv = [module, *arguments]
     sys.orig_argv = [sys.executable, "-P", "-m", module, *arguments]  # with which an agent restarts
     for name, value in constants.items():
