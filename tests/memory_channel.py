@@ -612,7 +612,9 @@ class BlockingCall:
         return self._run(self._call.initial_metadata())
 
     def cancel(self) -> None:
-        self._loop.call_soon_threadsafe(self._call.cancel)
+        # The garbage collector may cancel an abandoned stream after its test has ended.
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._call.cancel)
 
 
 class BlockingMethod:

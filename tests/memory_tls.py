@@ -119,6 +119,7 @@ def _verify_with_openssl(
             raise ConnectionError(str(error) if side is dialing else CLOSED_BY_SERVER) from error
 
 
+@lru_cache(maxsize=64)
 def _ssl_context(credentials: Credentials, *, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     # Like gRPC, accept any trusted certificate as the end of a chain, even if it is not self-signed.

@@ -146,10 +146,14 @@ class Controller(Host):
         with self._fleet.meanwhile(meanwhile, interrupt):
             return self.ctl(*arguments, "--watch", code=ExitCode.INTERRUPTED).out
 
+    def client_tls(self, user: str = "") -> ClientTls:
+        """Returns the TLS settings with which a user connects to this controller."""
+        files = TrustFiles.in_directory(self._fleet.credentials_of(user or self.admin))
+        return ClientTls.of(files.read(), self.server_name)
+
     def channel(self, user: str = "") -> grpc.Channel:
         """Returns a blocking channel that presents a user's current certificate."""
-        files = TrustFiles.in_directory(self._fleet.credentials_of(user or self.admin))
-        return open_blocking_channel(self.address, (), ClientTls.of(files.read(), self.server_name))
+        return open_blocking_channel(self.address, (), self.client_tls(user))
 
     @property
     def api(self) -> Stub:
@@ -310,6 +314,19 @@ class Fleet:
             )
             self.advance(seconds=JOIN_TIME_S)
         return name
+
+    def use_local_admin(self, controller: Controller) -> None:
+        """Enrolls a domain administrator at `controller`, and makes it that controller's default user.
+
+        A controller forwards writes upstream only for users who were enrolled in its own subtree.
+        """
+        name = f"{controller.name}-admin"
+        self.ctl("--context", name, "auth", "join", controller.create_token("--user", name))
+        controller.ctl(
+            "create role-binding", controller.name, "--role=domain-admin", f"--member=user:{name}"
+        )
+        controller.admin = name
+        self.advance(seconds=JOIN_TIME_S)
 
     def launch(self, host: Host, settings: Settings | None = None) -> None:
         """Adds an installed host to the fleet, starts it, and gives it time to connect."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,8 +11,11 @@ import grpc
 import pytest
 
 from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2, policy_pb2, stream_pb2
+from tests.clock import Clock
 from tests.fleet.fleet import Controller
+from tools.lab.channels import open_channel
 from tools.lab.clients import reason_of
+from tools.lab.stubs import Stub
 
 
 def create_policy(at: Controller, name: str, version: str = "v1", **fields: Any) -> Any:
@@ -96,4 +100,36 @@ def rejected(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInf
     """Asserts that a call in the block fails with this status code and `ErrorInfo.reason`."""
     with pytest.raises(grpc.RpcError) as caught:
         yield caught
-    assert (caught.value.code(), reason_of(caught.value)) == (code, reason), caught.value
+    actual = caught.value.code(), reason_of(caught.value)
+    assert actual == (code, reason), f"{actual}: {caught.value.details()}"
+
+
+@contextmanager
+def continuous_writes(at: Controller, *, interval_s: float) -> Iterator[dict[str, str]]:
+    """Creates policies in the background, each on a new connection. The block fails if any write does.
+
+    Yields the acknowledged policies in the format of `policies`; the dictionary keeps growing.
+    """
+    acknowledged: dict[str, str] = {}
+    clock, stopping = Clock.running(), False
+
+    async def write() -> None:
+        while not stopping:
+            policy_id = f"load-{len(acknowledged)}"
+            request = policy_pb2.CreatePolicyRequest(
+                domain=at.name, policy_id=policy_id, spec={"version": "v1"}
+            )
+            async with open_channel(at.address, (), at.client_tls()) as channel:
+                await Stub(channel).CreatePolicy(request)
+            acknowledged[policy_id] = "v1"
+            await asyncio.sleep(interval_s)
+
+    async def start() -> asyncio.Task[None]:
+        return asyncio.create_task(write())
+
+    writer = clock.run(start())
+    try:
+        yield acknowledged
+    finally:
+        stopping = True
+        clock.run(asyncio.wait_for(writer, None))

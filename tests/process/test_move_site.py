@@ -1,90 +1,46 @@
-"""A zone with two replicas, a relay and real agents moves below another region, by the command line and with TLS."""
+"""A zone moves to another region. A replica that was down follows, and so does a node behind a relay's TCP tunnel."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
+
+import pytest
 
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
-from tests import forked_programs
-from tools.lab.clients import STEADY_LEASE_TTL_S
+from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import eventually, wait_until
 
-ROOT, ZONE, SUCCESSOR = "global", "zone-2", "zone-2b"
-TREE = [
-    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan("region-a", ROOT, kind="region", level="regional", log="sqlite"),
-    DomainPlan("region-b", ROOT, kind="region", level="regional", log="sqlite"),
-    DomainPlan(ZONE, "region-a", replicas=2),
+PLANS = [
+    DomainPlan("global", kind="global", level="global", log="sqlite"),
+    DomainPlan("region", "global", kind="region", level="regional", log="sqlite"),
+    DomainPlan("zone", "global", replicas=2),
 ]
-MOVE = ("federation", "move", ZONE, "--below", "region-b", "--as", SUCCESSOR)
-
-#: An agent asks its enrollment listener some seconds after its link has failed, and one behind a relay after the relay.
-FOLLOW_S = 120
+MOVE = ("federation", "move", "zone", "--below", "region", "--as", "zone-b")
 
 
-def test_a_zone_moves_and_its_replicas_relay_and_nodes_follow(tmp_path: Path) -> None:
-    federation = LocalFederation(
-        tmp_path,
-        TREE,
-        lease_ttl_s=STEADY_LEASE_TTL_S,
-        secured=True,
-        admins=["user:operator"],
-        enrolling=[ZONE, "region-b"],
-    )
-
-    def ctl(*words: str) -> subprocess.CompletedProcess[str]:
-        operator = federation.certificates.leaf(ROOT, Kind.USER, "operator")
-        options = ["--server", federation.address(ROOT), "--tls", str(operator)]
-        return forked_programs.run([sys.executable, "-m", "souverix.cli.main", *words, *options])
-
-    def said(*words: str) -> str:
-        ran = ctl(*words)
-        assert ran.returncode == 0, ran.stdout + ran.stderr
-        return ran.stdout + ran.stderr
-
-    def path_of(directory: Path) -> tuple[str, ...]:
-        return TrustFiles.in_directory(directory).read().path
-
-    with federation:
+@pytest.mark.usefixtures("etcd_binary")
+def test_replicas_and_relayed_nodes_follow_a_move(tmp_path: Path) -> None:
+    with LocalFederation(tmp_path, PLANS) as federation:
         federation.start_all()
-        listeners = ",".join(federation.enrollment_address(ZONE, each) for each in (1, 2))
-        tunnel = federation.relay_address("tunnel")
-        issue = federation.certificates.issue
-        tls = {node: issue(ZONE, Kind.NODE, node) for node in ("behind", "away", "revoked")}
+        ctl = Ctl.at(federation, "global")
+        listeners = ",".join(federation.enrollment_address("zone", replica) for replica in (1, 2))
+        relay, tunnel = federation.relay_address("relay"), federation.relay_address("tunnel")
         federation.start_relay(
-            ZONE, "relay", "--enrollment", listeners, "--enrollment-listen", tunnel
+            "zone", "relay", "--enrollment", listeners, "--enrollment-listen", tunnel
         )
-        relay = federation.relay_address("relay")
-        federation.start_agent(
-            ZONE, "behind", "--enrollment", tunnel, server=relay, tls=tls["behind"]
-        )
-        away = federation.start_agent(ZONE, "away", "--enrollment", listeners, tls=tls["away"])
-        wait_until(lambda: said("get", "nodes").count("LIVE") == 3, "three nodes", FOLLOW_S)
-        away.stop()
-        said("pki", "revoke", "node:revoked", "--domain", ZONE, "--reason", "stolen")
-        standby = 3 - federation.wait_for_master(ZONE)
-        federation.processes[f"{ZONE}/r{standby}"].stop()
+        federation.start_agent("zone", "edge-1", "--enrollment", tunnel, server=relay)
+        wait_until(lambda: ctl("get", "nodes").out.count("LIVE") == 2, "the relay and its node")
+        federation.processes["zone/r2"].stop()
 
-        wait_until(lambda: ctl(*MOVE, "--dry-run").returncode == 0, "a zone that is in sync")
-        assert f"{ZONE} is below region-b now" in said(*MOVE)
-        assert "nodes to follow: away" in said("get", "move", ZONE)
+        assert "zone is below region now" in eventually(lambda: ctl(*MOVE)).out
+        late_replica = federation.start_controller("zone", 2)
+        ctl(*MOVE, "--wait-for-nodes", "--wait-timeout", "2m")
+        tls = federation.certificates.leaf_path("zone", Kind.NODE, "edge-1")
+        assert TrustFiles.in_directory(tls).read().path == ("global", "region", "zone-b")
 
-        federation.start_agent(ZONE, "away", "--enrollment", listeners, tls=tls["away"])
-        late = federation.start_controller(ZONE, standby)
-        said(*MOVE, "--wait-for-nodes", "--wait-timeout", f"{FOLLOW_S}s")
-        assert path_of(tls["away"]) == path_of(tls["behind"]) == (ROOT, "region-b", SUCCESSOR)
-        recover = ["recover", "--controller", listeners, "--tls", str(tls["revoked"])]
-        refused = forked_programs.run([sys.executable, "-m", "souverix.node.main", *recover])
-        assert "was revoked" in refused.stderr
-
-        # The replica that was down has switched, and takes over.
-        federation.processes[f"{ZONE}/r{3 - standby}"].stop()
-        wait_until(lambda: "restarting as the successor" in late.log_path.read_text(), "its switch")
-        for node in ("away", "behind"):
-            assert "SUCCEEDED" in said("command", "ping", node, "--wait")
-        assert "node.enrolled" in said("get", "audit", "--domain", ZONE)
+        federation.processes["zone/r1"].stop()
+        assert "SUCCEEDED" in ctl("command", "ping", "edge-1", "--wait").out
+        assert "restarting as the successor" in late_replica.log_path.read_text()

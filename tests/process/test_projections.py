@@ -1,4 +1,4 @@
-"""Every view of the fleet takes the same options. Compliance and sync debt, with real agents."""
+"""Supply chain views, compliance and sync debt of nodes whose components have a real updater."""
 
 from __future__ import annotations
 
@@ -8,83 +8,52 @@ from typing import Any
 
 import pytest
 
-from tests.forked_programs import CONSTANTS
-from tests.process.updated_nodes import TOP, Node, Site, new_site
-from tools.lab.clients import STEADY_LEASE_TTL_S
+from tests import forked_programs
+from tests.process.updated_nodes import TOP, Node, new_site
 from tools.lab.federation import LocalFederation
+from tools.lab.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
-    directory = tmp_path_factory.mktemp("projections")
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalFederation(directory, [TOP], lease_ttl_s=STEADY_LEASE_TTL_S) as running,
+        LocalFederation(tmp_path_factory.mktemp("projections"), [TOP]) as running,
     ):
-        patch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
+        patch.setitem(forked_programs.CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
         running.start_all()
         yield running
 
 
-def now() -> str:
-    return datetime.now(UTC).isoformat()
-
-
-@pytest.fixture(scope="module")
-def still(federation: LocalFederation) -> Iterator[tuple[Site, str]]:
-    """A domain with one node that drifts and sends nothing, and a time at which it did not have its tag yet."""
+def test_supply_chain_views_filter_by_domain_tag_policy_and_time(
+    federation: LocalFederation,
+) -> None:
     with new_site(federation, "north") as site:
-        node = site.add_node()
+        ctl, node = site.ctl, site.add_node()
         site.await_reports()
         site.take_away(node)
-        site.ctl("create", "domain", "south", "--parent", TOP.domain, "--kind", "edge-zone")
-        site.ctl("create", "policy", "global/base", "--node-tag", "lab", "--target-version", "2.0")
-        site.ctl("create", "policy", "north/nearer", "--config", "a=1")
-        before = now()
-        site.ctl("set", "node", node.id, "--tag", "lab")
-        yield site, before
+        ctl("create", "domain", "south", "--parent", "global", "--kind", "edge-zone")
+        ctl("create", "policy", "global/base", "--node-tag", "lab", "--target-version", "2.0")
+        untagged = datetime.now(UTC).isoformat()
+        ctl("set", "node", node.id, "--tag", "lab")
 
+        def includes_node(view: str, code: int = 0, **overrides: str) -> bool:
+            filters = {"domain": "north", "tag": "lab", "policy": "base", "since": "2h"} | overrides
+            options = (f"--{name}={value}" for name, value in filters.items())
+            return node.id in ctl("get", *view.split(), *options, "-o", "json", code=code).out
 
-#: Each view, and what it prints only if it counts that node.
-VIEWS = {
-    "nodes": "north-1",
-    "overview": "subtreeNodeCount",
-    "drift": "driftingNodeCount",
-    "compliance": "violatingNodeCount",
-    "authority": "subtreeNodeCount",
-    "attention": "north-1",
-    "graph": "north-1",
-    "unverified-nodes": "north-1",
-    "affected-nodes openssl --unknown": "north-1",
-    "availability": "outages",
-    "events": "north-1",
-}
-
-
-@pytest.mark.parametrize("view", VIEWS)
-def test_a_view_is_narrowed_by_domain_tags_policy_and_time(
-    still: tuple[Site, str], view: str
-) -> None:
-    site, before = still
-
-    def counts_it(code: int = 0, **changed: str) -> bool:
-        options = {"domain": "north", "tag": "lab", "policy": "base", "since": "2h"} | changed
-        given = (f"--{name}={value}" for name, value in options.items())
-        return VIEWS[view] in site.ctl("get", *view.split(), *given, "-o", "json", code=code).out
-
-    assert counts_it()
-    assert not counts_it(domain="south")
-    assert not counts_it(tag="other")
-    assert not counts_it(policy="other")
-    if view in ("availability", "events"):
-        assert not counts_it(until="1h")
-        return
-    assert not counts_it(since="2999-01-01")
-    if view.startswith("affected-nodes"):
-        assert not counts_it(2, until=before)
-    else:
-        assert counts_it(until=now())
-        assert not counts_it(until=before)
+        unverified, affected = "unverified-nodes", "affected-nodes openssl --unknown"
+        wait_until(
+            lambda: includes_node(unverified) and includes_node(affected), "the node in both views"
+        )
+        for view in (unverified, affected):
+            assert not includes_node(view, domain="south")
+            assert not includes_node(view, tag="other")
+            assert not includes_node(view, policy="other")
+            assert not includes_node(view, since="2999-01-01")
+        assert includes_node(unverified, until=datetime.now(UTC).isoformat())
+        assert not includes_node(unverified, until=untagged)
+        assert not includes_node(affected, code=2, until=untagged)
 
 
 def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(

@@ -114,3 +114,18 @@ def test_commands_shown_exist() -> None:
             assert words[1] in targets, line
         elif program in PROGRAMS:
             assert misused(PROGRAMS[program], words[1:]) is None, line
+
+
+def test_the_production_guide_leads_to_the_first_node_in_six_commands() -> None:
+    """Every simple command counts, also in a pipe. Only installing the packages comes before."""
+    page = DOCS / "start" / "production.md"
+    _, packages, federation, *_ = re.split(r"^## .*", page.read_text(), flags=re.MULTILINE)
+    assert "souverix-controller " not in packages
+    steps, _, check = federation.partition("It worked if")
+    script = "".join(re.findall(r"^```sh\n(.*?)^```", steps, re.DOTALL | re.MULTILINE))
+    commands = re.split(r"\s*(?:[\n|;&`]|\$\()+\s*", script.replace("\\\n", "").strip())
+    assert len(commands) <= 6, commands
+    assert all(re.match(r"(ssh \S+ )?souverix", each) and "<<" not in each for each in commands)
+    assert "souverix-controller init" in commands[0]
+    assert "souverix-node join" in commands[-1]
+    assert "LIVE" in check

@@ -1,0 +1,30 @@
+"""Requests pages from the web console without a socket."""
+
+from __future__ import annotations
+
+import httpx
+
+from souverix.client import AsyncClient, Context
+from souverix.console.app import Console, Renderer
+from souverix.console.authentication import KeyAuthenticator
+from souverix.console.routes import application
+from tests.fleet.fleet import ADMIN, Fleet
+
+#: Shared, so that each template is compiled only once.
+_RENDERER = Renderer()
+
+
+def console_page(fleet: Fleet, path: str) -> httpx.Response:
+    """Returns a page of the root controller's console, as the administrator sees it."""
+
+    async def get() -> httpx.Response:
+        context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(ADMIN)))
+        async with AsyncClient(context) as client:
+            app = application(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
+            async with httpx.AsyncClient(
+                transport=httpx.ASGITransport(app), base_url="http://127.0.0.1"
+            ) as browser:
+                await browser.get("/?key=key")
+                return await browser.get(path, follow_redirects=True)
+
+    return fleet.clock.run(get())

@@ -1,0 +1,203 @@
+"""An air-gapped zone exchanges everything with its parent through signed files."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.config.file import load_config
+from controller.pki.credentials import load_signer
+from souverix.trust.documents import sha256_digest
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import (
+    audit_entries,
+    create_policy,
+    only_peer,
+    policies,
+    stream_heads,
+)
+from tests.small_disk import MIB
+
+
+@pytest.fixture
+def island(fleet: Fleet) -> Controller:
+    """An air-gapped zone that has imported its first bundle, and so knows the root's administrator."""
+    island = fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
+    island.admin = fleet.root.admin
+    fleet.advance(seconds=1)
+    return island
+
+
+def with_flipped_bit(file: Path, offset: int) -> Path:
+    content, copy = bytearray(file.read_bytes()), file.with_name("corrupt.svxb")
+    content[offset] ^= 1
+    copy.write_bytes(content)
+    return copy
+
+
+def test_nodes_commands_and_results_travel_by_bundle(fleet: Fleet, island: Controller) -> None:
+    root = fleet.root
+    fleet.add_node("pump-1", island)
+    island.send_bundle(root)
+    fleet.advance(seconds=1)
+    [twin] = root.ctl("get nodes -o json").json["nodes"]
+    assert twin["name"] == "nodes/pump-1"
+    assert twin["inventory"]
+
+    command = root.ctl("command ping pump-1 --ttl 10m -o json").json["command"]
+
+    def deliveries(at: Controller) -> Any:
+        return at.ctl("get command", command["id"], "-o", "json").json["command"]["deliveries"]
+
+    root.send_bundle(island)
+    fleet.advance(seconds=3)
+    assert deliveries(island) == {"succeeded": 1}
+    assert "succeeded" not in deliveries(root)
+    island.send_bundle(root)
+    assert deliveries(root) == {"succeeded": 1}
+
+    assert only_peer(root).controller == island.id
+    assert only_peer(root).HasField("import_time")
+    assert only_peer(root).HasField("export_time")
+    assert audit_entries(root, "ExportBundle", "global")
+    assert audit_entries(root, "ImportBundle", "global")
+
+
+def test_importing_a_bundle_twice_changes_nothing(fleet: Fleet, island: Controller) -> None:
+    create_policy(fleet.root, "global/sip")
+    [bundle] = fleet.root.export_bundle(island)
+
+    for outcome in ("IMPORT_OUTCOME_APPLIED", "IMPORT_OUTCOME_ALREADY_APPLIED"):
+        assert island.ctl("bundle import", bundle, "-o", "json").json["outcome"] == outcome
+
+
+def test_a_bundle_omits_acknowledged_events(fleet: Fleet, island: Controller) -> None:
+    def exported_events(*options: str) -> int:
+        [bundle] = fleet.root.export_bundle(island, *options)
+        manifest = fleet.ctl("bundle", "inspect", bundle, "-o", "json").json
+        return sum(segment.get("events", 0) for segment in manifest.get("segments", []))
+
+    island.send_bundle(fleet.root)
+
+    assert exported_events("--full") > exported_events()
+
+
+def test_invalid_bundles_are_rejected_and_audited(fleet: Fleet, island: Controller) -> None:
+    create_policy(fleet.root, "global/sip")
+    [misaddressed] = island.export_bundle(fleet.root)
+    [expired] = fleet.root.export_bundle(island, "--valid-for", "1s")
+    [truncated] = fleet.root.export_bundle(island)
+    corrupt = with_flipped_bit(truncated, -10)
+    truncated.write_bytes(truncated.read_bytes()[:-100])
+    before = stream_heads(island, "global")
+    fleet.advance(seconds=2)
+
+    for bundle, code, reason in (
+        (misaddressed, 4, "BUNDLE_WRONG_AUDIENCE"),
+        (expired, 4, "BUNDLE_EXPIRED"),
+        (corrupt, 2, "BUNDLE_HASH_MISMATCH"),
+        (truncated, 2, "BUNDLE_TRUNCATED"),
+    ):
+        assert reason in island.ctl("bundle import", bundle, code=code).err
+        fleet.advance(seconds=1)
+        assert reason in {entry.record.reason for entry in audit_entries(island, "ImportBundle")}
+    assert stream_heads(island, "global") == before
+
+
+def test_only_the_recipient_can_import_an_encrypted_bundle(
+    fleet: Fleet, island: Controller, tmp_path: Path
+) -> None:
+    own_key = fleet.ctl("bundle", "new-key", tmp_path / "own.pem").out.strip()
+    other_key = fleet.ctl("bundle", "new-key", tmp_path / "other.pem").out.strip()
+    island.configure({"trust.bundle_key": str(tmp_path / "own.pem")})
+    island.restart()
+    create_policy(fleet.root, "global/sip")
+
+    assert (
+        "BUNDLE_NOT_DECRYPTABLE"
+        in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=2).err
+    )
+    fleet.root.send_bundle(island, "--encrypt-to", own_key)
+    assert policies(island, "global") == {"sip": "v1"}
+
+
+def test_a_bundle_is_verified_offline_with_the_exporter_key(
+    fleet: Fleet, island: Controller
+) -> None:
+    [bundle] = fleet.root.export_bundle(island)
+    key = load_signer(load_config(fleet.root.settings_file)).public_key.hex()
+    fleet.root.stop()
+
+    verify = ("bundle", "verify", bundle, "--exporter-key")
+    assert "valid" in fleet.ctl(*verify, key).out
+    assert "BUNDLE_KEY_UNKNOWN" in fleet.ctl(*verify, "0" * 64, code=8).err
+
+
+def test_an_audit_export_is_verified_offline(
+    fleet: Fleet, island: Controller, tmp_path: Path
+) -> None:
+    root, export = fleet.root, tmp_path / "audit.svxb"
+    create_policy(island, "island/sip")
+    island.send_bundle(root)
+    root.ctl("audit export --out", export)
+    assert "already exists" in root.ctl("audit export --out", export, code=2).err
+    root.stop()
+
+    verify = (
+        "audit",
+        "verify",
+        "--root-key",
+        load_config(root.settings_file).trust.root_public_key,
+    )
+    streams = fleet.ctl(*verify, "--file", export, "-o", "json").json["streams"]
+    proved = {
+        stream["domain"]
+        for stream in streams
+        if stream["lane"] == "audit" and stream["provedSequence"] > 0
+    }
+    assert proved == {"global", "island"}
+    assert {stream["standing"] for stream in streams} == {"PROVED"}
+    assert f"exported by {root.id}" in fleet.ctl(*verify, "--file", export).out
+
+    other_root = fleet.ctl("audit", "verify", "--root-key", "ab" * 32, "--file", export, code=8)
+    assert "BUNDLE_ROOT_UNKNOWN" in other_root.err
+    corrupt = with_flipped_bit(export, -1)
+    assert "BUNDLE_HASH_MISMATCH" in fleet.ctl(*verify, "--file", corrupt, code=8).err
+    assert "BUNDLE_WRONG_AUDIENCE" in island.ctl("bundle import", export, code=4).err
+
+
+def test_a_payload_travels_in_volumes_until_it_is_acknowledged(
+    fleet: Fleet, island: Controller, tmp_path: Path
+) -> None:
+    root, payload = fleet.root, tmp_path / "gateway.bin"
+    payload.write_bytes(random.Random(1).randbytes(5 * MIB))
+    digest = sha256_digest(payload.read_bytes())
+    root.ctl(
+        *("create", "artifact", "global/gateway", "--kind", "package", "--payload", payload),
+        *("--component", "gateway", "--component-version", "7.1"),
+    )
+    root.ctl("create policy global/release --target-version 7.1 --yes")
+    volumes = root.export_bundle(island, "--volume-size", "4MiB")
+    assert digest in fleet.ctl("bundle", "inspect", volumes[0]).out
+
+    def stored_bytes() -> int:
+        status = island.ctl("get payload", digest, "-o", "json").json["payload"]
+        return int(status.get("heldBytes", 0))
+
+    corrupt = with_flipped_bit(volumes[0], MIB)
+    assert "BUNDLE_HASH_MISMATCH" in island.ctl("bundle import", corrupt, code=2).err
+    assert stored_bytes() == 0
+    assert "the beginning of a payload" in island.ctl("bundle import", volumes[1], code=1).err
+    island.ctl("bundle import", *reversed(volumes))
+    assert stored_bytes() == 5 * MIB
+
+    island.ctl("delete payload", digest, "--force")
+    island.ctl("bundle import", *volumes)
+    assert stored_bytes() == 5 * MIB
+
+    island.send_bundle(root)
+    assert digest not in fleet.ctl("bundle", "inspect", *root.export_bundle(island)).out

@@ -1,0 +1,72 @@
+"""Both domain CAs and the root CA are replaced with the documented commands while writes continue."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.trust.files import TrustFiles, read_roots
+from tests.fleet.fleet import TRUST_DOMAIN, Fleet
+from tests.fleet.replication import (
+    continuous_writes,
+    policies,
+)
+
+
+def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    relay = fleet.add_relay("relay-1", zone)
+    # Without an enrollment address, this node could not recover if it were left behind.
+    relayed = fleet.add_node("relayed", zone, relay=relay, settings={"enrollment": []})
+    offline = fleet.add_node("offline", zone)
+    offline.stop()
+    old_cas = set(TrustFiles.in_directory(offline.data_dir / "tls").read().authorities)
+    passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
+    root_ca = ("--authority", fleet.offline_dir, "--passphrase-file", passphrase)
+    fleet.ctl(
+        "pki",
+        "init",
+        "--trust-domain",
+        TRUST_DOMAIN,
+        "--passphrase-file",
+        passphrase,
+        "--out",
+        new_root,
+    )
+
+    def rotation(*arguments: object, code: int = 0) -> None:
+        root.ctl("pki rotation", *arguments, code=code)
+        fleet.advance(seconds=5)
+
+    with continuous_writes(zone, interval_s=2) as written:
+        rotation("start", "zone")
+        rotation("switch", "zone")
+        rotation("finish", "zone", "--wait-timeout", "0s", code=7)
+        rotation("finish", "zone", "--skip-offline")
+
+        rotation("start", "global", *root_ca)
+        rotation("switch", "global")
+        rotation("finish", "global")
+
+        rotation(
+            "start",
+            "global",
+            *root_ca,
+            "--new-root",
+            new_root,
+            "--new-root-passphrase-file",
+            passphrase,
+        )
+        rotation("switch", "global", "--skip-offline")
+        rotation("finish", "global", "--skip-offline")
+    offline.start()
+    fleet.advance(seconds=30)
+
+    assert "FINISHED" in root.ctl("get rotation global").out
+    assert policies(root, "zone") == written
+    assert root.ctl("get nodes").out.count("LIVE") == 3
+    for directory in (relay.directory, relayed.data_dir, offline.data_dir):
+        credentials = TrustFiles.in_directory(directory / "tls").read()
+        assert credentials.roots == read_roots(new_root / "roots.pem")
+        assert old_cas.isdisjoint(credentials.authorities)

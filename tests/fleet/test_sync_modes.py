@@ -1,0 +1,160 @@
+"""The sync mode decides when a zone connects to its parent."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+from typing import Any
+
+from souverix.v1 import (
+    controller_pb2,
+)
+from souverix.v1.connectivity_pb2 import SyncBacklog
+from souverix.v1.controller_pb2 import (
+    PEER_STATE_DISCONNECTED,
+    PEER_STATE_LIVE,
+    PEER_STATE_SCHEDULED,
+)
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import (
+    backlog,
+    create_policy,
+    only_peer,
+    policies,
+)
+
+
+def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
+    """Adds a zone that learns its sync strategy during its first session."""
+    zone = Controller(fleet, "zone", fleet.root)
+    zone.install("join", fleet.root.create_token("--child", "zone"))
+    fleet.root.ctl("set authority zone", *sync_options)
+    fleet.launch(zone)
+    return zone
+
+
+def sync_now(zone: Controller) -> Any:
+    """Starts a sync, and returns the stream of progress reports."""
+    return zone.api.SyncNow(controller_pb2.SyncNowRequest(timeout=timedelta(seconds=20)))
+
+
+def test_periodic_sessions_sync_both_directions_and_close(fleet: Fleet) -> None:
+    root, zone = fleet.root, add_zone(fleet, "--sync=periodic", "--sync-frequency=1m")
+    fleet.advance(seconds=10)
+
+    for name in ("first", "second"):
+        create_policy(zone, f"zone/{name}")
+        create_policy(root, f"global/{name}")
+        fleet.advance(seconds=30)
+        assert name not in policies(root, "zone") | policies(zone, "global")
+        fleet.advance(seconds=30)
+        assert name in policies(root, "zone")
+        assert name in policies(zone, "global")
+        for peer in (only_peer(root), only_peer(zone)):
+            assert peer.state == PEER_STATE_SCHEDULED
+            assert peer.HasField("next_sync_time")
+            assert not peer.last_error
+
+
+def test_a_periodic_zone_reports_its_backlog_and_syncs_on_request(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=periodic")
+    assert only_peer(zone).state == PEER_STATE_SCHEDULED
+
+    create_policy(zone, "zone/sip")
+    fleet.advance(seconds=10)
+    assert only_peer(zone).lag.backlog.policy_updates > 0
+    assert policies(fleet.root, "zone") == {}
+
+    assert list(sync_now(zone))[-1].in_sync
+    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    fleet.advance(seconds=5)
+    assert only_peer(zone).state == PEER_STATE_SCHEDULED
+    assert only_peer(zone).lag.backlog.policy_updates == 0
+    assert backlog(zone) == 1  # The record of this sync.
+
+
+def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=opportunistic", "--sync-frequency=1h")
+
+    fleet.partition(zone)
+    create_policy(zone, "zone/offline")
+    fleet.advance(seconds=5)
+    assert only_peer(zone).HasField("next_attempt_time")
+    assert policies(fleet.root, "zone") == {}
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert policies(fleet.root, "zone") == {"offline": "v1"}
+    create_policy(fleet.root, "global/later")
+    fleet.advance(seconds=3)
+    assert policies(zone, "global") == {"later": "v1"}
+    assert only_peer(zone).state == PEER_STATE_LIVE
+
+
+def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=manual")
+    create_policy(zone, "zone/sip")
+    fleet.clock.block(seconds=3600)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert policies(fleet.root, "zone") == {}
+
+    first, *_, last = sync_now(zone)
+    assert first.parent.lag.backlog.policy_updates > 0
+    # At most the record of this sync remains.
+    assert last.parent.lag.backlog in (SyncBacklog(), SyncBacklog(messages=1))
+    assert last.in_sync
+    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    fleet.advance(seconds=5)
+    assert only_peer(zone).state == PEER_STATE_DISCONNECTED
+
+
+def test_a_requested_sync_retries_until_its_timeout(fleet: Fleet) -> None:
+    zone = add_zone(fleet, "--sync=manual")
+    fleet.partition(zone)
+    create_policy(zone, "zone/sip")
+    assert not list(sync_now(zone))[-1].in_sync
+
+    progress = sync_now(zone)
+    fleet.advance(seconds=5)
+    assert not next(progress).in_sync
+    fleet.heal(zone)
+    assert list(progress)[-1].in_sync
+    assert policies(fleet.root, "zone") == {"sip": "v1"}
+
+
+def test_a_continuous_zone_reconnects_with_exponential_backoff(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.root.stop()
+    fleet.advance(seconds=0.01)
+
+    delays_s = []
+    for _ in range(5):
+        delays_s.append(only_peer(zone).next_attempt_time.ToMilliseconds() / 1000 - time.time())
+        fleet.advance(seconds=delays_s[-1] + 0.01)
+    assert delays_s[-1] > 4 * delays_s[0] > 0
+
+    fleet.root.start()
+    create_policy(zone, "zone/sip")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert policies(fleet.root, "zone") == {"sip": "v1"}
+
+
+def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Fleet) -> None:
+    zone = fleet.add_controller(
+        "zone", settings={"parent.addresses": ["127.0.0.1:1", fleet.root.address]}
+    )
+
+    create_policy(zone, "zone/sip", durable_at="global")
+
+    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert only_peer(zone).address == fleet.root.address
+
+
+def test_a_sync_setting_that_contradicts_the_log_needs_attention(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone", settings={"sync.mode": "continuous"})
+    assert "SETTINGS_DIFFER" not in zone.ctl("get attention -o json").out
+
+    fleet.root.ctl("set authority zone --sync=manual")
+    fleet.advance(seconds=30)
+
+    assert "SETTINGS_DIFFER" in zone.ctl("get attention -o json").out

@@ -1,0 +1,63 @@
+"""A standby replica refers clients to the leader, and has the current signing key when it takes over."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from controller.config.file import load_config
+from controller.pki.credentials import load_signer
+from souverix.v1 import (
+    controller_pb2,
+    policy_pb2,
+    signing_key_pb2,
+)
+from tools.lab.clients import reason_of
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S
+
+
+@pytest.fixture
+def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
+    """Replica 1 is the leader, replica 2 is a standby, and replica 3 is not installed."""
+    plan = DomainPlan("global", kind="global", level="global", replicas=3)
+    with LocalFederation(tmp_path, [plan]) as federation:
+        federation.start_etcd("global")
+        for replica in (1, 2):
+            federation.start_controller("global", replica)
+            federation.wait_for_authority("global", replica=replica)
+        yield federation
+
+
+def test_a_standby_refers_requests_for_link_status_to_the_leader(
+    federation: LocalFederation,
+) -> None:
+    with federation.clients("global", 2) as standby, pytest.raises(grpc.RpcError) as rejection:
+        standby.stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=DEADLINE_S)
+
+    assert reason_of(rejection.value) == "NOT_MASTER"
+
+
+def test_every_replica_can_take_over_after_a_key_rotation_even_if_it_was_down(
+    federation: LocalFederation,
+) -> None:
+    federation.install("global", 3)
+    key_id = load_signer(load_config(federation.config_path("global"))).key_id
+
+    for leader in (1, 2, 3):
+        if leader == 3:
+            federation.start_controller("global", 3)
+        with federation.client("global") as client:
+            rotation = client.call(signing_key_pb2.RotateSigningKeyRequest())
+            client.call(
+                policy_pb2.CreatePolicyRequest(
+                    domain="global", policy_id=f"by-r{leader}", spec={"version": "v1"}
+                )
+            )
+        assert rotation.old_key_id == key_id
+        key_id = rotation.key_id
+        federation.processes[f"global/r{leader}"].stop()
