@@ -207,6 +207,9 @@ class NodeSummary(NamedTuple):
     serial_hash: Annotated[
         Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
     ] = 0
+    reported_serial_hash: Annotated[
+        Int64, Field("inventory.hardware.serial", "reported_serial", compared_as=FieldType.HASHED)
+    ] = 0
     #: They share a column, because they mostly vary together.
     hardware: Annotated[
         tuple[str, ...],
@@ -413,6 +416,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["named_policy"] = desired.policy
     registered = (spec or NODE_SPEC.message()).hardware
     inventory = bodies.get(INVENTORY) or INVENTORY.message()
+    fields["reported_serial_hash"] = hash_of(inventory.hardware.serial)
     fields["hardware"] = (
         registered.batch_id,
         registered.model,

@@ -62,7 +62,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         if field is None or field.type in _UNORDERED:
             raise InvalidWrite(
                 f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {FIELD_NAMES} without tags, "
-                "labels, search and hardware.serial",
+                "labels, search, hardware.serial and reported_serial",
                 field="order_by",
             )
         if field.column in ("synced_ms", "stale_ms"):

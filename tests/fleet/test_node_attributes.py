@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from souverix.console.pages.search import search_filter
 from souverix.node.main import main as souverix_node
 from souverix.v1 import node_pb2
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
@@ -168,3 +169,15 @@ def test_replacing_unregistered_hardware_records_the_reported_machine(fleet: Fle
     replaced = fleet.root.node("till").lifecycle.replaced_hardware
     assert (replaced.serial, replaced.model) == (reported.serial, reported.model)
     assert replaced.model
+
+
+def test_an_enrolled_node_is_found_by_its_reported_hardware(fleet: Fleet) -> None:
+    fleet.add_node("till")
+    fleet.root.ctl("create node spare --hardware-serial SX2")
+    reported = fleet.root.node("till").inventory.hardware
+    for field, value in (("serial", reported.serial), ("model", reported.model)):
+        assert fleet.root.node_ids(f'reported_{field} = "{value}"') == ["till"]
+        assert fleet.root.node_ids(f'spec.hardware.{field} = "{value}"') == []
+    assert fleet.root.node_ids("reported_serial = SX2") == []
+    assert fleet.root.node_ids(search_filter(reported.serial)) == ["till"]
+    assert fleet.root.node_ids(search_filter("sx2")) == ["spare"]

@@ -105,8 +105,8 @@ class Forecast:
         domains = state.authority.subtree_of(owner) if any(map(reads_inventory, texts)) else []
         keepers = {restricting_domain(state, OBSERVATIONS, each, owner) for each in domains} - {""}
         warning = (
-            f"a filter on firmware or reported_model matches no node in {_listed(sorted(keepers))}, where a data "
-            "policy keeps these values; start a rollout there"
+            f"a filter on firmware, reported_model or reported_serial matches no node in {_listed(sorted(keepers))}, "
+            "where a data policy keeps these values; start a rollout there"
         )
         return [warning] if keepers else []
 

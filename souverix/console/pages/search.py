@@ -18,8 +18,8 @@ from souverix.console.pages.rollouts import rollouts_request, state_of
 from souverix.console.view import View, if_understood
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2
 
-#: Longest text. It is up to four times in a filter, which has at most 4096 bytes.
-MAX_CHARACTERS = 200
+#: Longest text. It is up to seven times in a filter, which has at most 4096 bytes.
+MAX_CHARACTERS = 128
 
 
 class Match(NamedTuple):
@@ -74,16 +74,23 @@ async def find(client: AsyncClient, path: Mapping[str, str], query: Mapping[str,
     return View("search", "Search", values, is_live=False)
 
 
+def search_filter(text: str) -> str:
+    """Returns the node filter for a search string, which may also be a registered or reported serial number."""
+    # Nodes without a serial number have the empty one.
+    serials = {each.replace("*", "") for each in (text, text.upper(), text.lower())} - {""}
+    by_serial = [
+        f"{field} = {quoted(serial)}"
+        for field in ("hardware.serial", "reported_serial")
+        for serial in sorted(serials)
+    ]
+    return " OR ".join([f"search:{quoted(text)}", *by_serial])
+
+
 async def _nodes(
     client: AsyncClient, top: str, text: str, query: Mapping[str, str]
 ) -> tuple[Listing, str]:
     """Returns the nodes that match, and the filter that found them."""
-    # Nodes without a serial number have the empty one.
-    serials = {each.replace("*", "") for each in (text, text.upper(), text.lower())} - {""}
-
-    selected = " OR hardware.serial = ".join(
-        [f"search:{quoted(text)}", *map(quoted, sorted(serials))]
-    )
+    selected = search_filter(text)
     return await page_of_nodes(client, top, selected, query, f"page-{top}"), selected
 
 

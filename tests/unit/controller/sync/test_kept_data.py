@@ -102,6 +102,7 @@ async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair:
     [
         ("global", OBSERVATIONS, "firmware = 1.2", 0),
         ("global", OBSERVATIONS, "id = n1 AND NOT reported_model = x", 0),
+        ("global", OBSERVATIONS, "id = n1 AND NOT reported_serial = x", 0),
         ("global", BLOBS, "firmware = 1.2", 1),
         ("zone", OBSERVATIONS, "firmware = 1.2", 1),
     ],
