@@ -165,6 +165,13 @@ class KeyRing:
             for within, incarnation in self._sealed.get(controller, ())
         )
 
+    def unrevoked_keys(self, domain: str, table: AuthorityTable) -> Iterator[tuple[str, bytes]]:
+        """Yields controller id and public key for each current or replaced key of `domain` that is not revoked."""
+        for (controller, key_id), public_key in self._keys.items():
+            is_entitled = domain in self.domains_of_key(controller, key_id)
+            if is_entitled and not self.is_revoked(controller, domain, key_id, table):
+                yield controller, public_key
+
     def endorsement(
         self, controller: str, domain: str, key_id: str
     ) -> facts_pb2.KeyEndorsement | None:

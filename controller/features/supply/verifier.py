@@ -36,7 +36,13 @@ from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, AUTHORITY, SUPPLY_POLICY
+from federation.events.aspects import (
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    AUTHORITY,
+    STREAM_SEALED,
+    SUPPLY_POLICY,
+)
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -65,7 +71,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """See `Reconciler.note`."""
         for key in applied.of(ARTIFACT):
             self.queue.add((key.domain, key.subject))
-        if applied.of(SUPPLY_POLICY, AUTHORITY):
+        if applied.of(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
             self.begin()
 
     async def reconcile(self, key: tuple[str, str]) -> Outcome:
@@ -76,6 +82,12 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
+        bounds = self.state.validity.bounds
+        if any(bounds.sealed_incarnation(finding.signer) for finding in verdict.findings):
+            # The verdict may rely on a summary whose key has since been revoked.
+            outcome = await self._verify(domain, subject)
+            if callable(outcome):
+                return outcome
         lack = next((each for each in verdict.findings if each.reason == IMAGE_NOT_HELD), None)
         if spec is not None and lack is not None and self.decides(domain):
             # No commit tells that a payload has arrived.

@@ -91,18 +91,21 @@ def is_same_verdict(one: artifact_pb2.ArtifactVerdict, other: artifact_pb2.Artif
 
 
 def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, str]]:
-    """Returns the controllers' keys and the policies' trust digests of a domain and of all domains above it."""
+    """Returns the controllers' keys and the policies' trust digests of a domain and of all domains above it.
+
+    Replaced keys are included, so that a rotation does not invalidate earlier summaries. Revoked keys are not.
+    """
     path = state.authority.path_of(domain) or (domain,)
     policies = {
         f"souverix:{policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor))
         for ancestor in path
     }
     keys = []
-    for grant in state.keys.grants():
-        if grant.domain in path:
+    for ancestor in path:
+        for controller, public_key in state.keys.unrevoked_keys(ancestor, state.authority):
             with contextlib.suppress(ValueError):
-                key = Ed25519PublicKey.from_public_bytes(grant.public_key)
-                keys.append(SummaryKey(grant.controller, key))
+                key = Ed25519PublicKey.from_public_bytes(public_key)
+                keys.append(SummaryKey(controller, key))
     return keys, policies
 
 
