@@ -7,10 +7,23 @@ from pathlib import Path
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from federation.errors import InvalidField
 from federation.events.chain import key_id_of
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import SigningKey, read_signing_key, to_pem
+
+
+def check_public_key(field: str, key: bytes) -> None:
+    """Raises `InvalidField` for `field` unless `key` is a raw Ed25519 public key.
+
+    This also rejects points of small order, for which anyone can forge signatures.
+    """
+    # Imported on first use, because it would slow down every start.
+    from nacl.bindings import crypto_core_ed25519_BYTES, crypto_core_ed25519_is_valid_point
+
+    if len(key) != crypto_core_ed25519_BYTES or not crypto_core_ed25519_is_valid_point(key):
+        raise InvalidField(field, "must be a valid Ed25519 public key of 32 bytes")
 
 
 class Ed25519Signer:

@@ -19,8 +19,6 @@ from souverix.internal.v1 import facts_pb2
 #: The last valid event of a stream, and the chain hash after it.
 Position = tuple[int, bytes]
 
-PUBLIC_KEY_BYTES = 32
-
 
 def domain_below(state: State, own_domain: str, controller: str) -> str:
     """Returns the domain that a controller below serves. Raises `NotFound`, `OutOfReach` and `WrongState`."""
@@ -110,11 +108,7 @@ def new_key(
     public_key: bytes,
     first_incarnation: int | None = None,
 ) -> facts_pb2.KeyGrant:
-    """Returns a key's grant, after a revocation for the next incarnation. Raises `InvalidWrite`, `WrongState`."""
-    if len(public_key) != PUBLIC_KEY_BYTES:
-        raise InvalidWrite(
-            f"public_key must be a raw Ed25519 key of {PUBLIC_KEY_BYTES} bytes", field="public_key"
-        )
+    """Returns a key's grant, after a revocation for the next incarnation. Raises `WrongState`."""
     sealed = state.validity.bounds.sealed_incarnation(controller)
     first = first_incarnation or (sealed + 1 if sealed else 0)
     key_id = key_id_of(public_key)

@@ -18,6 +18,7 @@ from controller.fleet.trust import DomainTrust, trust_along, trust_key, trust_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.authority_files import TreePosition, check_position
+from controller.pki.signing import check_public_key
 from controller.replica.children import DOMAIN_KINDS, child_declaration, why_taken
 from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy
 from controller.replica.writes import WriteContext
@@ -25,7 +26,6 @@ from controller.rpc.services import Part
 from federation.errors import AlreadyExists, InvalidField, WrongState
 from federation.events.chain import key_id_of
 from federation.writes.domains import DomainDeclaration, declare_child
-from federation.writes.stream_revocation import PUBLIC_KEY_BYTES
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import has_tls_key, identity_of, key_hash_of, parse_der
@@ -158,8 +158,7 @@ def _declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     check_new_spec(request.spec)
     check_sync(request.sync)
     check_text(request.reason, "reason")
-    if len(request.public_key) != PUBLIC_KEY_BYTES:
-        raise InvalidField("public_key", f"must be a raw Ed25519 key of {PUBLIC_KEY_BYTES} bytes")
+    check_public_key("public_key", request.public_key)
     if request.level and request.level not in DOMAIN_KINDS:
         raise InvalidField("level", "must be REGIONAL, LOCAL or AUTONOMOUS")
     reason = request.reason or "registered with its public key"

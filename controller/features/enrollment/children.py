@@ -15,17 +15,16 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
+from controller.pki.signing import check_public_key
 from controller.replica.children import child_declaration, children_of, why_taken
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
-from federation.errors import InvalidField
 from federation.events.aspects import JOIN_TOKEN
 from federation.events.chain import key_id_of
 from federation.events.identifiers import controller_id_of
 from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import PUBLIC_KEY_BYTES
 from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import signed
@@ -60,8 +59,7 @@ class ChildAdmission:
     ) -> join_pb2.JoinControllerResponse:
         """Returns what the child needs to start. Raises `EnrollmentRefused`, `InvalidField`, journal errors."""
         presented, key = tokens.read(request.token), key_in(request.request)
-        if len(request.signing_key) != PUBLIC_KEY_BYTES:
-            raise InvalidField("signing_key", "is no Ed25519 public key")
+        check_public_key("signing_key", request.signing_key)
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
 
         journal = self._replica.journal()

@@ -15,7 +15,7 @@ from controller.features.peers.key_rotation import KeyRotation
 from controller.fleet.facts import Facts
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
-from controller.pki.signing import Ed25519Signer
+from controller.pki.signing import Ed25519Signer, check_public_key
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
@@ -90,6 +90,7 @@ class SigningKeyService(Part):
             sealed = seal_of(state, controller, domain, positions, request.reason)
             context.write(domain, subject, STREAM_SEALED, sealed)
             if request.public_key:
+                check_public_key("public_key", request.public_key)
                 first = sealed.incarnation + 1
                 grant = new_key(state, controller, domain, request.public_key, first)
                 _write_grant(context, grant)
@@ -112,6 +113,7 @@ class SigningKeyService(Part):
         subject = f"controllers/{request.controller}"
 
         def decide(context: WriteContext) -> None:
+            check_public_key("public_key", request.public_key)
             grant = new_key(self._state, request.controller, domain, request.public_key)
             _write_grant(context, grant)
 

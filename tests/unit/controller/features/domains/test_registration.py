@@ -186,6 +186,7 @@ async def test_invalid_requests_create_nothing(
     foreign = CertificateTree(tmp_path / "foreign", {"global": "", "zone": "global"})
     attempts: list[tuple[dict[str, Any], str]] = [
         ({"public_key": b"short"}, "public_key"),
+        ({"public_key": bytes(32)}, "public_key"),  # A point of small order.
         ({"level": "AUTHORITY_LEVEL_GLOBAL"}, "level"),
         ({"master_of_record": "other-control"}, "master_of_record"),
         ({"spec": {"parent": "rack"}}, "has no controller"),

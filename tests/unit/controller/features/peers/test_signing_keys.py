@@ -99,6 +99,7 @@ async def test_only_checking_writes_nothing(tree: Tree) -> None:
         (sealing(controller="Not An Id"), InvalidWrite),
         (sealing(reason=""), InvalidWrite),
         (sealing(public_key=b"short"), InvalidWrite),
+        (sealing(public_key=bytes(32)), InvalidWrite),
         (sealing(controller="global-control"), WrongState),
     ],
 )
@@ -125,6 +126,12 @@ async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(t
                 f"{method}/{name}", request.SerializeToString(), forged
             )
     assert tree.region.audited(f"{method[1:]}/RevokeController")
+
+
+async def test_a_key_of_small_order_is_not_granted(tree: Tree) -> None:
+    request = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
+    with pytest.raises(InvalidWrite, match="Ed25519"):
+        await tree.region.api.grant_signing_key(request, as_caller())
 
 
 async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
