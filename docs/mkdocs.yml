@@ -174,6 +174,7 @@ nav:
       - concepts/secrets.md
       - concepts/threats.md
       - concepts/promises.md
+      - concepts/known-limitations.md
       - concepts/performance.md
       - concepts/sizing.md
       - concepts/rollout-promises.md
