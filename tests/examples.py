@@ -1,10 +1,20 @@
-"""Adjusts the number of examples for a property that is unusually cheap or expensive."""
+"""How many random cases a test tries, depending on the Hypothesis profile."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 
 
 def examples(*, percent: int) -> settings:
     """Returns settings with `percent` of the active Hypothesis profile's examples."""
     return settings(max_examples=max(1, settings().max_examples * percent // 100))
+
+
+def seeds(count: int, *, thorough: int) -> pytest.MarkDecorator:
+    """Parametrizes `seed` with `count` seeds, or `thorough` seeds in that profile. `-m hypothesis` selects them."""
+    if settings.get_current_profile_name() == "thorough":
+        count = thorough
+    return pytest.mark.parametrize(
+        "seed", [pytest.param(seed, marks=pytest.mark.hypothesis) for seed in range(count)]
+    )

@@ -8,7 +8,8 @@ from tests.simulation.campaign import run_range
 from tests.simulation.planted import PLANTED
 from tests.simulation.run import simulate
 
-FLEETS = 25
+#: The fuzzing stage of a release runs a thousand.
+FLEETS = 10
 
 #: The invariants that this simulation checks. Other tests check the rest.
 INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 30))}

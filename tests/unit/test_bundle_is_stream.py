@@ -28,13 +28,11 @@ from federation.writes.receipt import Receipt
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
+from tests.examples import seeds
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER, signer_of
 from tests.simulation.run import play
-
-#: Fleets with a history of faults each, of three to fifteen controllers.
-SEEDS = range(20)
 
 NOW_MS = 1_900_000_000_000
 
@@ -199,7 +197,7 @@ def compared(fleet: Fleet, chance: random.Random, directory: Path) -> int:
     return len(children)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(5, thorough=20)
 def test_bundles_leave_behind_what_a_link_does(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

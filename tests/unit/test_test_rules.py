@@ -15,6 +15,7 @@ TESTS = Path(__file__).resolve().parents[1]
 MAY_SLEEP = {
     "clock.py": "the time is its own",
     "slow_memory_link.py": "the delay of a line, on the clock of tests",
+    "test_clock.py": "tests the virtual clock itself",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
     "test_hostile_relays.py": "a relay holds a command back from a real agent",
     "test_store_copies.py": "copies catch a writing thread at different points",

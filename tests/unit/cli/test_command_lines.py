@@ -13,6 +13,8 @@ from souverix.cli.program import program
 from tests.command_lines import ANY, misused
 
 ROOT = Path(__file__).resolve().parents[3]
+#: Test helpers whose arguments are not those of `souverixctl`.
+OTHER_PROGRAMS = {"grpcurl", "run_controller"}
 SUFFIXES = {".py", ".md", ".proto", ".html", ".yaml", ".yml", ".toml", ".sh", ".txt", ".json", ""}
 #: A line that begins with the program's name, or in the tour with `{ctl}`, and what stands before it.
 LINE = re.compile(
@@ -54,6 +56,8 @@ def test_lines_in_texts(place: str) -> None:
 def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
     for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in OTHER_PROGRAMS:
+            continue
         if isinstance(node, ast.Call | ast.Tuple):
             items = node.args if isinstance(node, ast.Call) else node.elts
             words = [
@@ -71,8 +75,12 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
 def test_arguments_in_slow_tests() -> None:
     files = [
         path
-        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py")]
-        if re.search(r"\bCtl\b|\bctl\(", path.read_text())
+        for path in [
+            *ROOT.glob("tests/*.py"),
+            *ROOT.glob("tests/process/*.py"),
+            *ROOT.glob("tests/release/**/*.py"),
+        ]
+        if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and path.parent.name != "console"
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100

@@ -210,6 +210,7 @@ async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
     ]  # fmt: skip
     [asked] = controller.requests(node_pb2.ListNodeEventsRequest)
     assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     timeline = (await ctl("describe", "node", "n1", "--summary", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline
 

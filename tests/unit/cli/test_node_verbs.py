@@ -27,6 +27,7 @@ def known(controller: ScriptedController) -> ScriptedController:
     twin.drift.version_drifts.add(desired="1.4.7", actual="1.4.6", impact="missing_security_patch")
     twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     event = history_pb2.NodeEvent(
         aspect="actual_state",
         principal="node:n1",
@@ -77,6 +78,7 @@ async def test_components_are_shown_with_their_health_and_last_update(
     failed.update_time.FromSeconds(int(time.time()) - 300)
     gateway.updates.add(version="2.0.0", state=node_pb2.UPDATE_STATE_SUCCEEDED)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
     short = await ctl("describe", "node", "n1", "--summary", "--server", address)
@@ -105,6 +107,7 @@ async def test_software_is_shown_with_what_is_measured_and_verified(
     )
     twin.actual_state.components.add(name="web").verification.SetInParent()
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     shown = (
         await ctl("describe", "node", "n1", "--summary", "--server", await serve(controller))
@@ -189,6 +192,7 @@ async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
     stale.node.drift.policy_drift.policy = "base"
     stale.node.drift.policy_drift.policy_version = "v2.1"
     controller.on(node_pb2.GetNodeRequest, level, stale)
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
     same = await ctl("describe", "node", "n1", "--summary", "--server", address)

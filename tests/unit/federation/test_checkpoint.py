@@ -14,6 +14,7 @@ from federation.state.state import State
 from federation.storage.restoring import restore
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
+from tests.examples import seeds
 from tests.federation_fixture import (
     ROOT,
     MemoryController,
@@ -25,9 +26,6 @@ from tests.simulation.fleet import Controller
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER
 from tests.simulation.run import play
-
-#: Fleets with a history of faults each, of three to fifteen controllers.
-SEEDS = range(15)
 
 
 def fresh_of(controller: MemoryController) -> State:
@@ -56,7 +54,7 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
     return [controller.parse(data) for data in controller.log.data]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(4, thorough=15)
 def test_checkpoint_and_tail_are_the_whole_log_on_histories_of_faults(seed: int) -> None:
     chance = random.Random(seed)
     for controller in play(seed).controllers:

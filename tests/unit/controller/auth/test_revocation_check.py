@@ -21,7 +21,7 @@ from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
 from controller.fleet.revocation.targets import subject_of
-from controller.scheduling.sliced_scan import SLICE_SIZE
+from controller.scheduling import sliced_scan
 from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import REVOCATION
 from souverix.trust.canonical_certificates import P256_ORDER, with_signature
@@ -268,12 +268,15 @@ def test_a_line_begins_when_its_first_was_issued_without_the_allowance_for_clock
 
 # More active calls than one iteration of the event loop may check.
 
-SLICES = 3
+SLICES, SLICE_SIZE = 3, 4
 
 
 @pytest.fixture
-async def calls(watched: Watched) -> AsyncIterator[list[asyncio.Task[str]]]:
+async def calls(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[list[asyncio.Task[str]]]:
     """Active calls of the zone's nodes. A task returns the reason why its call was ended."""
+    monkeypatch.setattr(sliced_scan, "SLICE_SIZE", SLICE_SIZE)
 
     async def call(name: str) -> str:
         with pytest.raises(ClientRefused) as refused:

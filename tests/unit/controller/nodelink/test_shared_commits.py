@@ -15,6 +15,7 @@ from federation.events.identifiers import Key
 from souverix.agent.v1.nodelink_pb2 import AgentGoodbye, Report
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import observation_pb2
+from tests.examples import seeds
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -170,7 +171,7 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
     return {node: sorted(each) for node, each in found.items()}, commits
 
 
-@pytest.mark.parametrize("seed", range(4))
+@seeds(1, thorough=4)
 async def test_shared_commits_write_the_same_events_as_single_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

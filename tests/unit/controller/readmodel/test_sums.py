@@ -11,10 +11,11 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns
 from souverix.v1 import drift_pb2
+from tests.examples import seeds
 from tests.unit.controller.readmodel.fleets import DOMAINS, CutOff, RandomFleet, twins
 
 
-@pytest.mark.parametrize("seed", range(6))
+@seeds(2, thorough=6)
 @pytest.mark.parametrize("cut_off", [(), ("edge-a1",), ("region-a", "edge-a1", "edge-a2")])
 def test_sums_are_those_of_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
     fleet = RandomFleet(seed, nodes=30)

@@ -11,6 +11,7 @@ import pytest
 
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, Sums, Totals
+from tests.examples import seeds
 
 DOMAINS = range(1, 13)
 GROUPS = ([*DOMAINS], [2, 3, 5, 7, 11], [4, 6, 8, 9], [1, 2, 3])
@@ -42,7 +43,7 @@ def added_up(totals: Totals, group: list[int]) -> Any:
     )
 
 
-@pytest.mark.parametrize("seed", range(5))
+@seeds(2, thorough=5)
 def test_a_group_is_what_its_domains_come_to_after_every_change(seed: int) -> None:
     chance, totals = random.Random(seed), Totals()
     held: list[tuple[int, NodeSummary]] = []

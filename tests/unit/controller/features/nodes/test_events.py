@@ -22,6 +22,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.storage.retention import Superseded, shorten
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
+from tests.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.single_controllers import refusal, report
@@ -225,7 +226,7 @@ def random_past(root: Controller, seed: int, patch: pytest.MonkeyPatch) -> list[
     return commits
 
 
-@pytest.mark.parametrize("seed", range(4))
+@seeds(1, thorough=4)
 async def test_drift_events_agree_with_the_twin_of_every_time(
     root: Controller, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,6 +24,7 @@ from souverix.v1 import (
     observation_pb2,
     policy_pb2,
 )
+from tests.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.single_controllers import refusal, report
@@ -215,7 +216,7 @@ async def test_times_without_an_answer_are_refused(
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_OUT_OF_REACH")
 
 
-@pytest.mark.parametrize("seed", range(3))
+@seeds(1, thorough=3)
 async def test_the_past_is_what_was_present_then(root: Controller, seed: int) -> None:
     """On a random history, facts read back to a commit are those of the state folded up to it."""
     made = RandomFleet(seed, nodes=5)

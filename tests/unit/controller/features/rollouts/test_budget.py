@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from controller.features.rollouts.budget import Account, Ledger, divide, settle
+from tests.examples import seeds
 
 #: Random runs. A run that exceeds the budget is found in about one of ten, if the rules allow it.
 RUNS = 300
@@ -106,9 +107,9 @@ def told_by(site: Site) -> list[Callable[[], None]]:
     return told if above is None else [*told, lambda: to_above(above)]
 
 
-def test_the_budget_is_kept_over_bad_links_and_restored_logs() -> None:
-    exceeded = [seed for seed in range(RUNS) if is_exceeded(seed, continue_empty)]
-    assert not exceeded, f"seeds {exceeded[:5]}"
+@seeds(40, thorough=RUNS)
+def test_the_budget_is_kept_over_bad_links_and_restored_logs(seed: int) -> None:
+    assert not is_exceeded(seed, continue_empty)
 
 
 def test_it_would_be_exceeded_if_a_restored_log_kept_its_places() -> None:

@@ -10,10 +10,11 @@ from controller.fleet.twin import node as node_module
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, NodeCache, compose_node, fill_written, find_node
 from souverix.v1 import node_pb2
+from tests.examples import seeds
 from tests.unit.controller.readmodel.fleets import RandomFleet
 
 
-@pytest.mark.parametrize("seed", range(4))
+@seeds(1, thorough=4)
 def test_nodes_are_those_composed_anew_after_every_write(seed: int) -> None:
     fleet, kept = RandomFleet(seed, nodes=12), NodeCache()
     state, compared = fleet.state, 0

@@ -31,6 +31,7 @@ from controller.features.supply.sboms.sbom import Component, Sbom
 from controller.features.supply.sboms.store import SEGMENT, SbomStore
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, record
+from tests.examples import seeds
 from tests.feeds import archive_of
 
 NOW_MS = 1_800_000_000_000
@@ -123,7 +124,7 @@ def random_record(chance: random.Random, step: int) -> bytes:
     return record(f"A-{chance.randrange(7)}", *entries, **fields)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@seeds(3, thorough=12)
 def test_incremental_results_equal_a_plain_evaluation(world: World, seed: int) -> None:
     chance, changed, compared = random.Random(seed), set[str](), 0
     for step in range(50):
