@@ -80,7 +80,8 @@ class Clock:
         if not runs_in_real_time:
             patch.setattr(time, "sleep", self._sleep)
             patch.setattr("souverix.client.blocking._BlockingCalls._sleep", self._sleep)
-            patch.setattr(asyncio, "run", self.run)
+            # Looked up at each call, because `Fleet.meanwhile` wraps `run`.
+            patch.setattr(asyncio, "run", lambda coroutine: Clock.running().run(coroutine))
 
     @staticmethod
     def running() -> Clock:
