@@ -6,7 +6,6 @@ import enum
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +49,6 @@ class DomainPlan:
     can_modify_policies: bool = True
     can_deploy_versions: bool = True
     sync_mode: str = "continuous"
-    sync_frequency_s: float = 0.0
     #: The domain never has a link to its parent: nobody listens on the parent address in its configuration.
     air_gapped: bool = False
     #: "etcd" (one process per domain), "embedded" (the controller starts an etcd) or "sqlite".
@@ -68,8 +66,6 @@ class DomainPlan:
     def declaration(self) -> domain_pb2.RegisterChildRequest:
         """Returns what the parent declares about this domain, without the keys."""
         sync = authority_pb2.SyncStrategy(mode=_enum_name("SYNC_MODE", self.sync_mode))
-        if self.sync_frequency_s:
-            sync.frequency.FromTimedelta(timedelta(seconds=self.sync_frequency_s))
         return domain_pb2.RegisterChildRequest(
             domain_id=self.domain,
             spec=domain_pb2.DomainSpec(kind=_enum_name("DOMAIN_KIND", self.kind)),
