@@ -68,9 +68,12 @@ def test_a_copied_disk_reveals_no_secret(
         return str(node.get("agentKey", {}).get("encryptionKey", {}).get("publicKey", ""))
 
     def updates() -> list[str]:
+        """The record omits fields that have their default value."""
         record = json.loads((state / "components/app/record.json").read_text())
         return [
-            each["state"] for each in (record.get("update"), *record.get("history", ())) if each
+            each.get("state", "")
+            for each in (record.get("update"), *record.get("history", ()))
+            if each
         ]
 
     def switch_off() -> None:

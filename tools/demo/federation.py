@@ -54,8 +54,8 @@ HOST_NODE, HOST_ZONE = "edge-7", "edge-zone-a1"
 
 NODES = sum(count for count, _, _ in SIMULATED.values()) + 1
 
-#: A laptop may pause a process for seconds. A controller must not lose its lease by that, nor a node its link.
-LEASE_TTL_S, HEARTBEAT_INTERVAL_S = 10.0, 3.0
+#: Short enough to show the simulated outages, and long enough for a laptop that pauses a process for seconds.
+HEARTBEAT_INTERVAL_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,6 @@ def running_demo(directory: Path) -> Iterator[Demo]:
         directory,
         plans,
         heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
-        lease_ttl_s=LEASE_TTL_S,
         admins=[f"user:{SIMULATOR_USER}"],
     )
     with contextlib.ExitStack() as stack:
