@@ -60,13 +60,13 @@ TREE = (
 LINKED = tuple(plan for plan in TREE if plan.parent and not plan.air_gapped)
 
 #: Number of simulated agents in each zone.
-SIMULATED = {ZONE_A1: 20, ZONE_A2: 20}
+SIMULATED = {ZONE_A1: 5, ZONE_A2: 5}
 
 #: Number of all nodes: the simulated ones and this host.
 NODES = sum(SIMULATED.values()) + 1
 
-#: Short, because the tour waits for a failover. A leader that stalls for three seconds still keeps it.
-LEASE_TTL_S = 6.0
+#: Region a's leader lease. It is shorter than the lab's default, because the tour waits for a failover there.
+LEASE_TTL_S = 10.0
 
 
 #: How long a call is repeated at the replicas: longer than a fail-over takes on a slow machine.
@@ -234,7 +234,6 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         directory,
         TREE,
         setup=Setup.OFFLINE_CA,
-        lease_ttl_s=LEASE_TTL_S,
         # Before the first file arrives, the island knows only its own administrator.
         admins=[administrator(GLOBAL), administrator(ISLAND)],
     )
@@ -246,6 +245,7 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         zone = federation.plan(ZONE_A1).controller
         federation.parent_addresses[zone] = [link.endpoint for link in links]
         federation.lay_out()
+        federation.configure(REGION_A, f"log.lease_ttl_s = {LEASE_TTL_S}")
         stack.callback(federation.stop)
         set_up = Stage(display, federation, links)
         stack.push_async_callback(set_up.close_clients)

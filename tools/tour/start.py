@@ -26,7 +26,12 @@ from tools.tour.stage import (
 async def start(stage: Stage) -> str:
     """Starts the processes and waits until every node is known at global."""
     federation = stage.federation
-    await asyncio.to_thread(federation.start_all)
+    starting = asyncio.create_task(asyncio.to_thread(federation.start_all))
+    try:
+        await asyncio.shield(starting)
+    finally:
+        # A thread cannot be cancelled. After Ctrl-C, it must not start processes once the others were stopped.
+        await asyncio.wait([starting])
     stage.remember_processes()
     replicas = sum(plan.replicas for plan in TREE)
     etcds = sum(plan.log == "etcd" for plan in TREE)
