@@ -48,7 +48,7 @@ def test_the_files_of_a_failed_tour_are_kept(
     code, said = play_only(Step("title", "about", fail), tmp_path, monkeypatch)
     assert code == 1
     assert "data and logs are kept" in said
-    assert list(tmp_path.glob("souverix-tour-*/*.toml"))
+    assert list(tmp_path.glob("souverix-tour-*/**/*.toml"))
 
 
 @pytest.mark.usefixtures("etcd_binary")
