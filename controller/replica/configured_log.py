@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import uuid
 from collections.abc import AsyncIterator, Iterator
@@ -49,8 +50,9 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
         _make_private(directory)
         DATA_FORMAT.mark(directory)
     except OSError as error:
+        advice = "; make room on it" if error.errno == errno.ENOSPC else ""
         raise ConfigError(
-            f"controller.data_dir {directory} cannot be made: {error.strerror}"
+            f"controller.data_dir {directory} cannot be made: {error.strerror}{advice}"
         ) from error
     _refuse_moved(config)
     async with contextlib.AsyncExitStack() as stack:
