@@ -309,7 +309,7 @@ def test_a_quarantine_closes_ports_and_leaves_logs(site: Site) -> None:
 
 def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
     site.add("stolen")
-    with site.echo("stolen") as (connection, _):
+    with site.echo("stolen") as (connection, _forwarder):
         site.admin(f"pki revoke node:stolen --domain {ZONE} --reason stolen")
         assert_is_reset(connection)
 

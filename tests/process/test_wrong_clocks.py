@@ -5,17 +5,20 @@ TLS. When a clock is right again, so is everything that was decided by it.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 
 from controller.pki.key_store import KeyStore
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tests.process.dated_federation import DatedFederation
 from tools.lab.clients import Clients
+from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.processes import RunningProcess
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE, NODE = "global", "edge-zone-a1", "n1"
@@ -24,6 +27,33 @@ TREE = [
     DomainPlan(ZONE, ROOT, log="sqlite"),
 ]
 DAY_S = 86_400
+
+
+@dataclass(slots=True)
+class DatedFederation(LocalFederation):
+    """A federation whose controllers may be told another date, each its own."""
+
+    def set_ahead(self, domain: str, ahead_s: int) -> None:
+        """Sets the clock of a domain's controller so far ahead."""
+        staged = self._ahead(domain).with_suffix(".new")
+        staged.write_text(str(ahead_s))
+        staged.replace(self._ahead(domain))
+
+    def _ahead(self, domain: str) -> Path:
+        return self.directory / f"{domain}.ahead"
+
+    def _start(
+        self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
+    ) -> RunningProcess:
+        domain = name.partition("/")[0]
+        if any(plan.domain == domain for plan in self.plans):
+            if not self._ahead(domain).exists():
+                self.set_ahead(domain, 0)
+            python, module = command[0], command[3:]
+            assert list(command[:3]) == [sys.executable, "-P", "-m"]
+            command = [python, "-m", "tests.process.bent_clock", str(self._ahead(domain)), *module]
+        # Two arguments: a dataclass with slots is another class than the one that `super` alone would find.
+        return super(DatedFederation, self)._start(name, command, environment)
 
 
 @dataclass
