@@ -28,6 +28,9 @@ T = TypeVar("T")
 #: An event loop that has not waited for this many turns runs code that polls. Each further turn takes `TURN_NS`.
 FREE_TURNS, TURN_NS = 1_000, 100_000
 
+#: Where the virtual monotonic clock starts. With a fixed value, timers round alike and fire in one order in every run.
+UPTIME_NS = 100_000 * 10**9
+
 _real_ns = time.monotonic_ns
 
 
@@ -69,7 +72,7 @@ class Clock:
         wall_ns = self._from(time.time_ns())
         for name, read_ns in (
             ("time", lambda: wall_ns() + self._wall_ahead_ns),
-            ("monotonic", self._from(time.monotonic_ns())),
+            ("monotonic", self._from(time.monotonic_ns() if runs_in_real_time else UPTIME_NS)),
         ):
             patch.setattr(time, f"{name}_ns", read_ns)
             patch.setattr(time, name, lambda read_ns=read_ns: read_ns() / 1e9)

@@ -6,7 +6,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
@@ -47,9 +47,19 @@ def _run_inline(work: Callable[[], Any]) -> Future[Any]:
     future: Future[Any] = Future()
     try:
         future.set_result(work())
-    except OSError as error:
+    except Exception as error:  # noqa: BLE001 the future raises it
         future.set_exception(error)
     return future
+
+
+class _InlineExecutor(Executor):
+    """Replaces SQLite's worker threads, so that the order of events does not depend on thread scheduling."""
+
+    def __init__(self, **_: Any) -> None:
+        """Ignores the options of a thread pool."""
+
+    def submit(self, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
+        return _run_inline(lambda: work(*arguments, **options))
 
 
 def _secure(channel: Callable[..., Any]) -> Callable[..., Any]:
@@ -84,6 +94,8 @@ def confined(patch: pytest.MonkeyPatch) -> Iterator[None]:
     use_memory_grpc(patch)
     for module in (local_processes, local_layout):
         patch.setattr(module, "free_port", _free_port)
+    for database in ("controller.eventlog.sqlite_log", "controller.readmodel.store.store"):
+        patch.setattr(f"{database}.ThreadPoolExecutor", _InlineExecutor)
     _refused.clear()
     for owner, names in REFUSED:
         for name in names:

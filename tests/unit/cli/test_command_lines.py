@@ -13,7 +13,7 @@ from souverix.cli.program import program
 from tests.command_lines import ANY, misused
 
 ROOT = Path(__file__).resolve().parents[3]
-#: Test helpers whose arguments are not those of `souverixctl`.
+#: A call that mentions one of these names does not run `souverixctl`.
 OTHER_PROGRAMS = {"grpcurl", "run_controller"}
 SUFFIXES = {".py", ".md", ".proto", ".html", ".yaml", ".yml", ".toml", ".sh", ".txt", ".json", ""}
 #: A line that begins with the program's name, or in the tour with `{ctl}`, and what stands before it.
@@ -56,7 +56,9 @@ def test_lines_in_texts(place: str) -> None:
 def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in OTHER_PROGRAMS:
+        if isinstance(node, ast.Call) and OTHER_PROGRAMS & {
+            each.id for each in ast.walk(node) if isinstance(each, ast.Name)
+        }:
             continue
         if isinstance(node, ast.Call | ast.Tuple):
             items = node.args if isinstance(node, ast.Call) else node.elts

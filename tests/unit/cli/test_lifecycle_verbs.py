@@ -192,6 +192,7 @@ async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
     reply = node_pb2.ListNodeEventsResponse(events=[transition("local_event", told, 5)])
     controller.on(node_pb2.ListNodeEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     address = await serve(controller)
     command = (
         "get",
@@ -210,7 +211,6 @@ async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
     ]  # fmt: skip
     [asked] = controller.requests(node_pb2.ListNodeEventsRequest)
     assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
-    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     timeline = (await ctl("describe", "node", "n1", "--summary", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline
 
