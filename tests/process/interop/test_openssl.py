@@ -15,6 +15,7 @@ from souverix.trust.certificates import identity_of, to_pem, verify_chain
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
+from souverix.trust.keys import to_pem as key_to_pem
 from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
 
 
@@ -106,7 +107,7 @@ PASSPHRASE = b"correct horse battery"
 
 def test_openssl_reads_an_encrypted_key(tmp_path: Path) -> None:
     path = tmp_path / "root.key"
-    path.write_bytes(to_pem(new_tls_key(), PASSPHRASE))
+    path.write_bytes(key_to_pem(new_tls_key(), PASSPHRASE))
     done = subprocess.run(
         ["openssl", "pkey", "-in", path, "-passin", f"pass:{PASSPHRASE.decode()}", "-noout"],
         check=False,

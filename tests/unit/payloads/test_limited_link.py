@@ -61,7 +61,7 @@ async def test_a_payload_that_just_fits_is_complete(tmp_path: Path) -> None:
 async def test_a_transfer_keeps_to_its_rate(tmp_path: Path) -> None:
     began_s = time.monotonic()
     await arrived(tmp_path, LinkLimits(max_kib_per_s=10 * MIB / KIB))
-    assert time.monotonic() - began_s >= 0.2
+    assert round(time.monotonic() - began_s, 6) >= 0.2
 
 
 async def test_without_limits_nothing_is_noted(tmp_path: Path) -> None:

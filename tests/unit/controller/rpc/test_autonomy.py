@@ -16,6 +16,7 @@ from controller.auth.authorizer import sees_all
 from controller.features.peers.site import site_of
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.effective import effective_state
+from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.autonomy import is_bound
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
@@ -116,7 +117,14 @@ NEEDS: list[tuple[str, Call]] = [
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
     (OPERATE, transition("DEGRADE")),
     (OPERATE, ("domain", "CreateDomain", {"domain_id": "d", "spec": {"parent": ZONE}})),
-    (OPERATE, ("domain", "RegisterChild", {"domain_id": "c", "public_key": bytes(range(32))})),
+    (
+        OPERATE,
+        (
+            "domain",
+            "RegisterChild",
+            {"domain_id": "c", "public_key": Ed25519Signer.generate().public_key},
+        ),
+    ),
     (OPERATE, ("domain", "RetireDomain", {"name": "domains/lab", "reason": "why"})),
 ]
 

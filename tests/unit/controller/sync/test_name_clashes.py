@@ -15,6 +15,7 @@ import pytest
 from controller.config.sections import ParentSection
 from controller.fleet.facts import exists
 from controller.fleet.twin.domain import nodes_in
+from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
@@ -214,7 +215,11 @@ async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
 ) -> None:
     root, b = siblings["global"], siblings["b"]
     await siblings.start()
-    child = {"domain_id": "zone", "controller": "zone-control", "public_key": bytes(range(32))}
+    child = {
+        "domain_id": "zone",
+        "controller": "zone-control",
+        "public_key": Ed25519Signer.generate().public_key,
+    }
     with pytest.raises(grpc.aio.AioRpcError, match=said):
         await call(b, "RegisterChild", **child | change)
     await in_sync(b, "after")
