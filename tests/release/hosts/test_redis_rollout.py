@@ -45,8 +45,11 @@ class Fleet:
     federation: LocalFederation
     #: The link of the far zone to the top.
     link: LinkProxy
-    top: Ctl
     cli: Path
+
+    @property
+    def top(self) -> Ctl:
+        return Ctl.at(self.federation, TOP.domain)
 
     def start_node(self, node: str, server: Path) -> None:
         """Starts a machine that came with version 1.0, for which there is no artifact."""
@@ -102,7 +105,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     federation = LocalFederation(tmp_path, plans)
     with LinkProxy(federation.address(TOP.domain)) as link:
         federation.parent_addresses[federation.plan(FAR).controller] = [link.endpoint]
-        found = Fleet(federation, link, Ctl.at(federation, TOP.domain), cli)
+        found = Fleet(federation, link, cli)
         try:
             with federation:
                 federation.start_all()
