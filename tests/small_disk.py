@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
+from unittest import mock
 
 MIB = 1024 * 1024
+
+
+@contextmanager
+def no_free_space() -> Iterator[None]:
+    """Makes every file system report that it is full, without root."""
+    full = os.statvfs_result((4096, 4096, 1000, 0, 0, 1000, 1000, 1000, 0, 255))
+    with mock.patch.object(os, "statvfs", return_value=full):
+        yield
 
 
 class SmallDisk:

@@ -55,6 +55,7 @@ JOURNAL_PAGES = 64
 _DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 _SQLITE_DISK_ERRORS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
 _PRIMARY_CODE = 0xFF
+_MAX_PAGES = 2**31 - 1
 
 _INCREMENTAL = 2
 """SQLite's number for incremental auto_vacuum: the file can shrink without a complete rewrite."""
@@ -144,8 +145,25 @@ class Database:
 
     def write(self, sql: str, *values: object) -> int:
         """Change rows; return how many. Durable on return, or at the end of the surrounding transaction."""
+        if not self._in_transaction:
+            self._limit_growth()
         with _storage_failures():
             return self._connection.execute(sql, values).rowcount
+
+    def _limit_growth(self) -> None:
+        """Makes a write fail if the file could not grow to hold it.
+
+        Otherwise the write would commit to the preallocated journal, and no checkpoint could copy it to the file. The
+        journal would then fill up and reject all writes, even those that delete rows.
+        """
+        file = self.rows("PRAGMA database_list")[0]["file"]
+        with suppress(OSError):  # An in-memory database has no file.
+            disk = os.statvfs(file)
+            if disk.f_blocks:  # A file system without a size limit, such as ramfs, reports 0.
+                free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
+                limit_bytes = os.stat(file).st_size + free_blocks * disk.f_frsize
+                pages = min(limit_bytes // self.number("PRAGMA page_size"), _MAX_PAGES)
+                self.rows(f"PRAGMA max_page_count = {pages}")
 
     def node(self, node: str) -> Row:
         """The row of a node that is stored here."""
@@ -301,6 +319,9 @@ def open_database(file: Path, schema: str, content: str) -> Database:
             connection = sqlite3.connect(file, timeout=BUSY_TIMEOUT_S, isolation_level=None)
             on_error.callback(connection.close)
             file.chmod(0o600)
+            # After a crash, SQLite would append to the old journal, which a full disk does not allow.
+            with suppress(sqlite3.OperationalError):
+                connection.execute("PRAGMA wal_checkpoint").fetchall()
             connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")

@@ -8,14 +8,15 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import grpc
 import pytest
 
-from souverix.node.storage.statedir import StateDir
+from souverix.node.errors import DiskUnwritable
+from souverix.node.storage.statedir import RESERVED_BYTES, Database, StateDir
 from souverix.v1 import attention_pb2, command_pb2, node_pb2
 from tests.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
@@ -254,13 +255,13 @@ def test_agent_that_starts_on_a_full_disk_waits_for_room(
     wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
 
 
-def use_and_die(path: Path, writes: int) -> None:
+def use_and_die(path: Path, writes: int, size_bytes: int = 3000) -> None:
     """Opens a state directory in a process that writes to it, and ends without closing it."""
     code = (
         "import os, pathlib, sys; from souverix.node.storage.statedir import StateDir\n"
         "database = StateDir.open(pathlib.Path(sys.argv[1])).database\n"
         "for _ in range(int(sys.argv[2])):\n"
-        "    database.write('INSERT INTO chunk VALUES (?, ?)', os.urandom(8).hex(), bytes(3000))\n"
+        f"    database.write('INSERT INTO chunk VALUES (?, ?)', os.urandom(8).hex(), bytes({size_bytes}))\n"
         "os._exit(0)"
     )
     subprocess.run([sys.executable, "-c", code, path, str(writes)], check=True)
@@ -276,3 +277,26 @@ def test_a_start_on_a_full_disk_does_not_use_up_the_reserved_space(
         for number in range(200):
             directory.database.write("UPDATE chunk SET data = ?", bytes([number]))
         assert directory.database.number("SELECT count(*) FROM chunk") == writes
+
+
+def fill_reserved_space(database: Database) -> None:
+    """Stores chunks until the database accepts no more."""
+    with suppress(DiskUnwritable):
+        for number in range(MAX_TAKEN):
+            database.write("INSERT INTO chunk VALUES (?, ?)", number, bytes(20_000))
+        pytest.fail("the disk is not full")
+
+
+def test_a_node_can_reuse_its_reserved_space_after_exhausting_it(node_disk: SmallDisk) -> None:
+    with closing(StateDir.open(node_disk.path)) as directory:
+        node_disk.fill()
+        for _ in range(3):
+            fill_reserved_space(directory.database)
+            assert directory.database.write("DELETE FROM chunk WHERE digest = 0") == 1
+
+
+def test_a_node_that_died_with_a_full_journal_writes_on_a_full_disk(node_disk: SmallDisk) -> None:
+    use_and_die(node_disk.path, 1, size_bytes=2 * RESERVED_BYTES)
+    node_disk.fill()
+    with closing(StateDir.open(node_disk.path)) as directory:
+        assert directory.database.write("DELETE FROM chunk") == 1

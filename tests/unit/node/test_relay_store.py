@@ -17,6 +17,7 @@ from souverix.node.relay.store import (
     StoredWelcome,
 )
 from souverix.node.storage.statedir import Database, open_database
+from tests.small_disk import no_free_space
 from tests.unit.node.made_up import AFTER_TEST
 
 
@@ -92,13 +93,10 @@ def test_a_full_store_keeps_no_more(tmp_path: Path) -> None:
 def test_what_a_full_disk_refused_does_not_count_as_kept(tmp_path: Path) -> None:
     database = database_in(tmp_path)
     store = RelayStore(database, "relay-1")
-    pages = database.number("PRAGMA page_count")
-    database.rows(f"PRAGMA max_page_count = {pages}")
     batches = [kept(1), kept(1, 10_000, node="n2")]
-    with pytest.raises(DiskUnwritable):
+    with no_free_space(), pytest.raises(DiskUnwritable):
         store.store_batches(batches)
     assert (store.kept_reports, store.kept_bytes) == (0, 0)
-    database.rows(f"PRAGMA max_page_count = {pages + 100}")
     store.store_batches(batches)
     assert store.kept_reports == 10_001
 

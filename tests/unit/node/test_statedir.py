@@ -11,6 +11,7 @@ from souverix.node.storage import statedir
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.node.storage.statedir import StateDir, open_to_read, open_when_writable
+from tests.small_disk import no_free_space
 from tests.unit.node.made_up import NODE
 
 
@@ -62,13 +63,12 @@ def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -
 
 def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
-    pages = state.database.number("PRAGMA page_count")
-    state.database.rows(f"PRAGMA max_page_count = {pages}")
-    identity = Identity(state.database, NODE)
-    state.database.write("INSERT INTO chunk VALUES ('little', ?)", bytes(200_000))
-    with pytest.raises(DiskUnwritable, match="full"):
-        state.database.write("INSERT INTO chunk VALUES ('much', ?)", bytes(1_000_000))
-    identity.store_domain("zone")
+    with no_free_space():
+        identity = Identity(state.database, NODE)
+        state.database.write("INSERT INTO chunk VALUES ('little', ?)", bytes(200_000))
+        with pytest.raises(DiskUnwritable, match="full"):
+            state.database.write("INSERT INTO chunk VALUES ('much', ?)", bytes(1_000_000))
+        identity.store_domain("zone")
     state.close()
 
 
