@@ -58,7 +58,8 @@ class Clock:
         self._began_ns = _real_ns()
         self._skipped_ns = self._wall_ahead_ns = self._turns = 0
         self._advances_until_s = 0.0 if runs_in_real_time else math.inf
-        self._in_threads: set[asyncio.Future[Any]] = set()
+        #: Work in threads, oldest first, each with the future that its caller awaits.
+        self._in_threads: dict[asyncio.Future[Any], asyncio.Future[Any]] = {}
         self._waiting_threads = 0
         self._idle_waiters: list[asyncio.Future[None]] = []
         selector = loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
@@ -140,10 +141,30 @@ class Clock:
         return lambda: first_ns + -first_ns % 1_000_000 + self._skipped_ns
 
     def _run_in_thread(self, *call: Any) -> asyncio.Future[Any]:
-        result: asyncio.Future[Any] = self._run_in_executor(*call)
-        self._in_threads.add(result)
-        result.add_done_callback(self._in_threads.discard)
+        work = self._run_in_executor(*call)
+        result: asyncio.Future[Any] = (
+            work if self._runs_in_real_time else self._loop.create_future()
+        )
+        result.add_done_callback(lambda _: work.cancel())
+        self._in_threads[work] = result
         return result
+
+    def _deliver_thread_result(self) -> bool:
+        """Passes the oldest finished thread's result to its caller, and returns whether there was one.
+
+        Results wait until the loop has nothing else to do, so a thread never wins a race against a task.
+        """
+        work = next((work for work in self._in_threads if work.done()), None)
+        if work is None:
+            return False
+        result = self._in_threads.pop(work)
+        if work.cancelled():
+            result.cancel()
+        elif (error := work.exception()) is not None and not result.done():
+            result.set_exception(error)
+        elif not result.done():
+            result.set_result(work.result())
+        return True
 
     def _wait_for_events(self, timeout_s: float | None) -> Any:
         """Takes the place of the loop's `select`. `timeout_s` is the time until the next timer, or None without one."""
@@ -151,10 +172,13 @@ class Clock:
             self._turns += 1
             if self._turns > FREE_TURNS and not self._runs_in_real_time:
                 self._skipped_ns += TURN_NS
+                self._deliver_thread_result()
             return self._select(0)
         self._turns = 0
         if events := self._select(0):
             return events
+        if self._deliver_thread_result():
+            return []
         if len(self._in_threads) > self._waiting_threads:
             return self._select(timeout_s if self._runs_in_real_time else None)
         if self._idle_waiters:

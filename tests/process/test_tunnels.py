@@ -314,7 +314,7 @@ def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
         assert_is_reset(connection)
 
     @eventually
-    def _() -> None:
+    def _logs_are_unavailable() -> None:
         printed = site.ctl("logs stolen", ExitCode.UNAVAILABLE)
         assert f"stolen is not connected to {ZONE}-control" in printed.err
 

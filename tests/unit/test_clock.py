@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
@@ -63,6 +64,15 @@ async def test_what_a_timer_starts_is_done_before_the_next_one_fires(
         await clock.advance(seconds=3.5 * DAY_S)
     assert done == [0, 1, 2]
     task.cancel()
+
+
+async def test_a_thread_never_wins_a_race_against_a_task(clock: Clock) -> None:
+    with ThreadPoolExecutor() as threads:
+        result = asyncio.get_running_loop().run_in_executor(threads, str, "finished")
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not result.done()
+    assert await result == "finished"
 
 
 async def test_datetime_follows_the_clock(clock: Clock) -> None:

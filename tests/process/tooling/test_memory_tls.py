@@ -35,7 +35,8 @@ async def presented_chain(
 
     async def call(tls: ClientTls | None) -> bytes:
         async with open_channel(f"127.0.0.1:{port}", (), tls) as channel:
-            return bytes(await channel.unary_unary("/test/Chain")(b""))
+            method: Any = channel.unary_unary("/test/Chain")
+            return bytes(await method(b""))
 
     if request.param == "memory":
         use_memory_grpc(monkeypatch)

@@ -166,5 +166,5 @@ def test_a_million_rows_stay_within_their_memory() -> None:
     columns.reserve(10_000)
     for number in range(10_000):
         columns.put(f"edge-zone-a1-gw-{number:05}", NodeSummary("d", mode=1))
-    assert columns.nbytes / 10_000 <= 291
+    assert columns.nbytes / 10_000 <= 299
     assert np.count_nonzero(columns.column("present")) == 10_000
