@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine
-from typing import Any
+from pathlib import Path
+from typing import Any, BinaryIO, Literal
 
 #: Seconds before a task is cancelled again. A cancellation can be lost if what the task waits for completes at the same
 #: moment (`asyncio.wait_for` before Python 3.12), so one `cancel()` is not enough.
@@ -33,3 +34,14 @@ async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.shield(task)
     task.result()
+
+
+async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
+    """Opens a file without blocking the event loop, and closes it if the caller is cancelled. Raises `OSError`."""
+    opening = asyncio.get_running_loop().run_in_executor(None, lambda: path.open(mode))
+    try:
+        return await asyncio.shield(opening)
+    except asyncio.CancelledError:
+        with contextlib.suppress(OSError):
+            (await opening).close()
+        raise

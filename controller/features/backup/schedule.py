@@ -24,6 +24,7 @@ from controller.features.backup.making import BackupMaker
 from controller.fleet.attention.signals import BackupSignal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
+from controller.scheduling.tasks import open_in_thread
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from souverix.formats.backup.keys import key_file
@@ -179,7 +180,7 @@ class BackupSchedule:
 
     async def _write(self, backup: BackupMaker, path: Path) -> None:
         await asyncio.to_thread(path.touch, 0o600)
-        with await asyncio.to_thread(path.open, "wb") as file:
+        with await open_in_thread(path, "wb") as file:
             async with aclosing(backup.pieces()) as pieces:
                 async for piece in pieces:
                     await asyncio.to_thread(file.write, piece)

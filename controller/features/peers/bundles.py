@@ -23,7 +23,7 @@ from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
+from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
@@ -138,7 +138,7 @@ class BundleMethods(Part):
                         suggested_name=_name(manifest, number, len(volumes)),
                     )
                     yield controller_pb2.ExportBundleResponse(volume=begin)
-                    with await asyncio.to_thread(path.open, "rb") as file:
+                    with await open_in_thread(path, "rb") as file:
                         while data := await asyncio.to_thread(file.read, DATA_BYTES):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:

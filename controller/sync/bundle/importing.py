@@ -24,7 +24,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.journal import Committed
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import run_uninterrupted
+from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
@@ -143,7 +143,7 @@ class Importer:
         Raises `BundleRefused`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
         """
         self.total = (await asyncio.to_thread(path.stat)).st_size
-        with await asyncio.to_thread(path.open, "rb") as file:
+        with await open_in_thread(path, "rb") as file:
             reader = await open_bundle(file, self._replica.state, self._replica.config.parent)
             manifest = reader.manifest
             peer = self._check_manifest(manifest)
