@@ -19,6 +19,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from controller.auth.methods import CONTRACT
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
+from controller.replica.data_format import DATA_FORMAT
 from souverix.v1 import node_pb2
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tests.unit.controller.root_files import ROOT, edit, genesis_that_is_none
@@ -66,6 +67,7 @@ def test_a_log_that_cannot_be_read_ends_the_process_with_a_message(
 ) -> None:
     directory = laid_out.data_dir("global")
     directory.mkdir()
+    DATA_FORMAT.mark(directory)
     (directory / "log.sqlite").write_bytes(b"no database at all, " * 500)
     process = start(start_process, laid_out)
     assert process.wait_for_exit(within_s=DEADLINE_S) == 1

@@ -261,10 +261,10 @@ def use_and_die(path: Path, writes: int, size_bytes: int = 3000) -> None:
         "import os, pathlib, sys; from souverix.node.storage.statedir import StateDir\n"
         "database = StateDir.open(pathlib.Path(sys.argv[1])).database\n"
         "for _ in range(int(sys.argv[2])):\n"
-        f"    database.write('INSERT INTO chunk VALUES (?, ?)', os.urandom(8).hex(), bytes({size_bytes}))\n"
+        "    database.write('INSERT INTO chunk VALUES (?, ?)', os.urandom(8).hex(), bytes(int(sys.argv[3])))\n"
         "os._exit(0)"
     )
-    subprocess.run([sys.executable, "-c", code, path, str(writes)], check=True)
+    subprocess.run([sys.executable, "-c", code, path, str(writes), str(size_bytes)], check=True)
 
 
 @pytest.mark.parametrize("writes", [1, 2, 3, 5])
@@ -299,4 +299,4 @@ def test_a_node_that_died_with_a_full_journal_writes_on_a_full_disk(node_disk: S
     use_and_die(node_disk.path, 1, size_bytes=2 * RESERVED_BYTES)
     node_disk.fill()
     with closing(StateDir.open(node_disk.path)) as directory:
-        assert directory.database.write("DELETE FROM chunk") == 1
+        assert directory.database.write("INSERT INTO chunk VALUES ('small', x'00')") == 1
