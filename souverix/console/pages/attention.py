@@ -66,7 +66,6 @@ STEPS = {
     "backup overdue": _CONTROLLERS,
     "certificate ending": _CONTROLLERS,
     "child limit": _CONTROLLERS,
-    "child refused": _CONTROLLERS,
     "feed update failed": _CONTROLLERS,
     "controller clock off": _CONTROLLERS,
     "controller sync debt": _CONTROLLERS,

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import obstore
 import pytest
 from obstore.store import from_url
 
 from controller.config.history import HistorySection
 from controller.scheduling.steady_clock import wall_clock_ms
+from tests.processes import free_port
 from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
     archived,
@@ -23,6 +28,35 @@ from tests.unit.controller.replica.compacting import (
 )
 
 __all__ = ["few_at_once", "master", "small_segments"]
+
+#: Attempts to connect to a service that starts, with growing pauses between them: a minute.
+STARTING_TRIES = 8
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """An S3 service with an empty bucket. Returns the address of a place in it."""
+    port = free_port()
+    address = f"http://127.0.0.1:{port}"
+    command = [str(Path(sys.executable).with_name("moto_server")), "--port", str(port)]
+    with (tmp_path / "s3.log").open("wb") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=output)
+    try:
+        transport = httpx.HTTPTransport(retries=STARTING_TRIES)
+        with httpx.Client(transport=transport) as client:
+            assert client.put(f"{address}/archive").is_success
+        for name, value in {
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "test",
+            "AWS_REGION": "us-east-1",
+            "AWS_ENDPOINT_URL": address,
+            "AWS_ALLOW_HTTP": "true",
+        }.items():
+            monkeypatch.setenv(name, value)
+        yield "s3://archive/region-a"
+    finally:
+        process.terminate()
+        process.wait()
 
 
 @pytest.mark.parametrize("kind", ["directory", "s3"])

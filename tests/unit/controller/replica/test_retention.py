@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
-import sys
-from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 
-import httpx
 import pytest
 
 from controller.config.history import DomainHistorySection, HistorySection
@@ -27,7 +23,6 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, node_pb2
-from tests.processes import free_port
 from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
     archived,
@@ -43,10 +38,6 @@ from tests.unit.controller.replica.compacting import (
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["few_at_once", "master", "small_segments"]
-
-
-#: Attempts to connect to a service that starts, with growing pauses between them: a minute.
-STARTING_TRIES = 8
 
 
 async def in_this_process(_: str, stdin: bytes) -> bytes:
@@ -214,32 +205,6 @@ async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
             await full.write(1)
     finally:
         await full.stop()
-
-
-@pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """An S3 service with an empty bucket. Returns the address of a place in it."""
-    port = free_port()
-    address = f"http://127.0.0.1:{port}"
-    command = [str(Path(sys.executable).with_name("moto_server")), "--port", str(port)]
-    with (tmp_path / "s3.log").open("wb") as output:
-        process = subprocess.Popen(command, stdout=output, stderr=output)
-    try:
-        transport = httpx.HTTPTransport(retries=STARTING_TRIES)
-        with httpx.Client(transport=transport) as client:
-            assert client.put(f"{address}/archive").is_success
-        for name, value in {
-            "AWS_ACCESS_KEY_ID": "test",
-            "AWS_SECRET_ACCESS_KEY": "test",
-            "AWS_REGION": "us-east-1",
-            "AWS_ENDPOINT_URL": address,
-            "AWS_ALLOW_HTTP": "true",
-        }.items():
-            monkeypatch.setenv(name, value)
-        yield "s3://archive/region-a"
-    finally:
-        process.terminate()
-        process.wait()
 
 
 async def test_without_a_copy_nothing_is_removed(master: Compacting, tmp_path: Path) -> None:
