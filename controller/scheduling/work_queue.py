@@ -31,6 +31,9 @@ MAX_COUNTED_S = 0.005
 RETRY_S = 0.5
 MAX_RETRY_S = 5.0
 
+#: A waiting scan gets one turn after this many due keys, so that an overloaded queue does not starve it.
+KEYS_PER_SCAN_TURN = 8
+
 #: Returns keys of which some may need work. None: not this one, go on.
 Scan = Callable[[], Iterable[K | None]]
 
@@ -49,6 +52,7 @@ class WorkQueue(Generic[K]):
         self._delayed: DeadlineQueue[K] = DeadlineQueue()
         self._scans: OrderedDict[Scan[K], None] = OrderedDict()
         self._scanned: Iterator[K | None] | None = None
+        self._scan_waited_turns = 0
         #: The keys that are repeated: how often already, and the last error.
         self._retries: dict[K, tuple[int, str]] = {}
         #: The error that was logged last, while it persists.
@@ -75,7 +79,7 @@ class WorkQueue(Generic[K]):
             self.add(key)
 
     def scan(self, scan: Scan[K]) -> None:
-        """Has many keys processed when no others are due. A scan waits once; one that runs is run again."""
+        """Has many keys processed at a lower priority than due keys. A scan waits once; one that runs is run again."""
         self._scans[scan] = None
         self._wake.set()
 
@@ -170,9 +174,12 @@ class WorkQueue(Generic[K]):
         """Removes and returns the next key, or None if a scan passes one over."""
         while (due_key := self._delayed.take(time.monotonic())) is not None:
             self._make_ready(due_key)
-        if self._ready:
+        has_scan = bool(self._scans) or self._scanned is not None
+        if self._ready and (not has_scan or self._scan_waited_turns < KEYS_PER_SCAN_TURN):
+            self._scan_waited_turns += has_scan
             self._ready.remove(first := self._order.popleft())
             return first
+        self._scan_waited_turns = 0
         if self._scanned is None:
             self._scanned = iter(self._scans.popitem(last=False)[0]())
         try:

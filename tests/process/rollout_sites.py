@@ -1,9 +1,9 @@
-"""A federation that the rollout tests of a module share, with a site for each test."""
+"""A federation with one site, for rollout tests with real agents."""
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -19,15 +19,12 @@ SHORTENED = (
     "souverix.node.work.components.POLL_S",
 )
 
-_numbers = itertools.count(1)
 
-
-@pytest.fixture(scope="module")
-def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
-    directory = tmp_path_factory.mktemp("rollouts")
+@pytest.fixture
+def federation(tmp_path: Path) -> Iterator[LocalFederation]:
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalFederation(directory, [TOP], admins=["user:bob"]) as running,
+        LocalFederation(tmp_path / "federation", [TOP], admins=["user:bob"]) as running,
     ):
         for name in SHORTENED:
             patch.setitem(CONSTANTS, name, 0.2)
@@ -37,5 +34,5 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
 
 @pytest.fixture
 def site(federation: LocalFederation) -> Iterator[Site]:
-    with new_site(federation, f"site{next(_numbers)}") as found:
+    with new_site(federation, "site") as found:
         yield found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import math
 import time
@@ -171,3 +172,15 @@ async def test_waiting_ends_with_the_next_key(queue: WorkQueue[str]) -> None:
         asyncio.get_running_loop().call_later(0.01, queue.add, "touched")
         await queue.wait(pause_s=0.05)
         assert taken(queue) == ["touched"]
+
+
+def test_keys_that_are_always_due_do_not_starve_a_scan() -> None:
+    """Old rollouts that were polled constantly once kept a new one from starting."""
+    busy: WorkQueue[str] = WorkQueue("test", lambda *_: None)
+    busy.add("old")
+    busy.scan(lambda: ["new"])
+    processed = []
+    for key in itertools.islice(busy.due(slice_s=math.inf), 100):
+        processed.append(key)
+        busy.add("old")
+    assert "new" in processed
