@@ -1,4 +1,4 @@
-"""A work queue: each key once, now or later; scans when nothing else is due; failures repeated, counted and told."""
+"""A work queue: each key once, now or later; scans at a lower priority; failures repeated, counted and told."""
 
 from __future__ import annotations
 
