@@ -42,6 +42,10 @@ async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
-        with contextlib.suppress(OSError):
-            (await opening).close()
+        opening.add_done_callback(_close_unclaimed)
         raise
+
+
+def _close_unclaimed(opening: asyncio.Future[Any]) -> None:
+    if opening.exception() is None:
+        opening.result().close()

@@ -1,11 +1,18 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import weakref
+from unittest.mock import Mock
 
 import pytest
 
-from controller.scheduling.tasks import CANCEL_AGAIN_S, cancel_and_wait, run_uninterrupted
+from controller.scheduling.tasks import (
+    CANCEL_AGAIN_S,
+    cancel_and_wait,
+    open_in_thread,
+    run_uninterrupted,
+)
 from tests.clock import Clock
 
 
@@ -97,3 +104,14 @@ async def test_an_ended_task_holds_nothing_any_more() -> None:
     await asyncio.sleep(0)
     await cancel_and_wait(task)
     assert is_held() is None
+
+
+async def test_a_file_is_closed_if_its_opening_is_cancelled_repeatedly() -> None:
+    file = io.BytesIO()
+    opening = asyncio.create_task(open_in_thread(Mock(open=lambda _: file), "rb"))
+    for _ in range(3):
+        await asyncio.sleep(0)
+        opening.cancel()
+    await Clock.running().idle()
+    assert opening.cancelled()
+    assert file.closed
