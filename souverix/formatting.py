@@ -25,7 +25,9 @@ def duration_ms(text: str) -> float | None:
     """Returns the milliseconds of a duration such as "250ms", "3.75h" or "1h30m", or None if the text is invalid."""
     if not _DURATION.fullmatch(text):
         return None
-    return sum(float(number) * _UNITS_MS[unit] for number, unit in _DURATION_PART.findall(text))
+    total_ms = sum(float(number) * _UNITS_MS[unit] for number, unit in _DURATION_PART.findall(text))
+    # Rounding to nanoseconds removes the floating-point error that would make "1.001s" differ from "1001ms".
+    return round(total_ms, 6)
 
 
 def format_duration(seconds: float) -> str:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.formatting import enum_name, format_exact_duration, format_size, size_bytes
+from souverix.formatting import (
+    duration_ms,
+    enum_name,
+    format_exact_duration,
+    format_size,
+    size_bytes,
+)
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_EDGE_CACHED, ConnectivityMode
 
 
@@ -46,3 +52,8 @@ def test_an_enum_value_is_named_without_its_prefix() -> None:
         "",
         "99",
     ]
+
+
+def test_decimal_seconds_are_exact_milliseconds() -> None:
+    assert duration_ms("1.001s") == 1001
+    assert duration_ms("4169.734s") == 4_169_734
