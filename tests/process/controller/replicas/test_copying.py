@@ -145,6 +145,10 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
         await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
     await until(lambda: len(log.only_archived()) > 1, "the compaction")
     second = (await replicas.start("r2")).replica
+    assert isinstance(second.log, ArchivedLog)
+    copied = second.log.only_archived
+    # Segments that the replay does not need are copied in the background, newest first.
+    await until(lambda: any(segment.first == 0 for segment in copied()), "the oldest segment")
     await replicas.lose("r1")
     await until(lambda: second.is_master, "the fail-over")
     assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
