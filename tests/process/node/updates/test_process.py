@@ -17,8 +17,10 @@ from tools.lab.waiting import wait_until
 #: would go on alone, and `clash`.
 KILLER = """\
 #!/bin/sh
-fall() { [ -e "fell-$1" ] || { : >"fell-$1"; kill -9 "$PPID"; sleep 3; : >clash; exit; }; }
+fall() { [ -e "fell-$1" ] || { : >"fell-$1"; kill -9 "$PPID"; sleep 120; exit; }; }
 [ -d "$SOUVERIX_DIR" ] || exit 77
+# An orphan that survived would still hold this lock.
+[ "$1" = inspect ] || { exec 9>lock; flock --wait 10 9 || : >clash; }
 [ "$1" = inspect ] || fall "before-$1"
 case "$1" in
 inspect)
