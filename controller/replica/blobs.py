@@ -19,6 +19,7 @@ from pathlib import Path
 from controller.replica.additions import Additions, Item
 from controller.replica.owners import Owned, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
+from souverix.payloads.files import stat_files
 from souverix.trust.documents import sha256_digest
 from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.v1 import observation_pb2
@@ -140,7 +141,7 @@ class BlobStore:
 
     def size_bytes(self) -> int:
         """Returns the total size, with the few files that interrupted writes left behind. Blocks."""
-        return sum(path.stat().st_size for path in self.directory.glob("??/*"))
+        return sum(status.st_size for _, status in stat_files(self.directory, "??/*"))
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):

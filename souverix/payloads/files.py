@@ -15,7 +15,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import AsyncGenerator, Callable, Container
+from collections.abc import AsyncGenerator, Callable, Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -76,6 +76,16 @@ def name_of(digest: str) -> str:
     if not is_digest(digest):
         raise PayloadAbsent(f"{digest[:80]!r} is not of the form sha256: and 64 hexadecimal digits")
     return digest.removeprefix("sha256:")
+
+
+def stat_files(directory: Path, pattern: str) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yields the files that match a glob pattern, with their status. Skips files that another thread removes."""
+    for path in directory.glob(pattern):
+        try:
+            status = path.stat()
+        except FileNotFoundError:
+            continue
+        yield path, status
 
 
 class PartialFile:
@@ -212,9 +222,9 @@ class PayloadStore:
 
     def kept(self) -> dict[str, int]:
         """Returns the payloads that are kept until they are deleted, with their sizes in bytes."""
-        files = sorted((self.directory / KEPT).glob("*"))
-        found = {f"sha256:{path.name}": path for path in files}
-        return {digest: path.stat().st_size for digest, path in found.items() if is_digest(digest)}
+        files = sorted(stat_files(self.directory / KEPT, "*"))
+        sizes = {f"sha256:{path.name}": status.st_size for path, status in files}
+        return {digest: size_bytes for digest, size_bytes in sizes.items() if is_digest(digest)}
 
     def delete(self, digest: str, damaged: BinaryIO | None = None) -> None:
         """Deletes what is here of a payload; only the `damaged` file, if one is given: it may be replaced already."""
@@ -227,7 +237,7 @@ class PayloadStore:
     def excess_bytes(self, size_bytes: int) -> int:
         """Returns how much must be removed so that so many bytes fit. Not positive: nothing."""
         _make_directory(self.directory)
-        held_bytes = sum(path.stat().st_size for path in self.directory.glob("*/*"))
+        held_bytes = sum(status.st_size for _, status in stat_files(self.directory, "*/*"))
         room_bytes = min(self._max_bytes - held_bytes, _free_bytes(self.directory) - RESERVED_BYTES)
         return size_bytes - room_bytes
 
@@ -237,10 +247,9 @@ class PayloadStore:
         Raises `NoRoom`.
         """
         excess_bytes, free_bytes = self.excess_bytes(size_bytes), _free_bytes(self.directory)
-        files = [(path, path.stat()) for path in self.directory.glob("*/*")]
         removable = sorted(
             (status.st_mtime_ns, path, status.st_size)
-            for path, status in files
+            for path, status in stat_files(self.directory, "*/*")
             if path.parent.name != KEPT and f"sha256:{path.name}" not in in_use
         )
         if excess_bytes > sum(size for _, _, size in removable):
@@ -250,7 +259,7 @@ class PayloadStore:
         for _, path, size in removable:
             if excess_bytes <= 0:
                 return
-            path.unlink()
+            path.unlink(missing_ok=True)
             excess_bytes -= size
 
     def _path(self, place: str, digest: str) -> Path:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadDamaged
-from souverix.payloads.files import PartialFile, Pieces, name_of, on_disk
+from souverix.payloads.files import PartialFile, Pieces, name_of, on_disk, stat_files
 from souverix.payloads.rebuilding import Rebuilder, tar_files
 from souverix.payloads.transfers import fill
 from souverix.v1.payload_pb2 import Delta
@@ -81,7 +81,7 @@ async def _fetch_as(path: Path, digest: str, source: Source, suffix: str = ".par
 def held_bytes(digest: str, directory: Path) -> int:
     """Returns how much of an incomplete payload, and of a delta to it, is in a directory."""
     with suppress(OSError):
-        return sum(path.stat().st_size for path in directory.glob(f"{name_of(digest)}.*"))
+        return sum(status.st_size for _, status in stat_files(directory, f"{name_of(digest)}.*"))
     return 0
 
 
