@@ -75,6 +75,30 @@ def test_importing_a_bundle_twice_changes_nothing(fleet: Fleet, island: Controll
         assert island.ctl("bundle import", bundle, "-o", "json").json["outcome"] == outcome
 
 
+def test_one_stick_serves_many_trips_without_being_emptied(
+    fleet: Fleet, island: Controller, tmp_path: Path
+) -> None:
+    root, stick = fleet.root, tmp_path / "stick"
+
+    def carry(source: Controller, target: Controller, validity: str) -> str:
+        source.ctl("bundle export --to", target.name, "--out", stick, "--valid-for", validity)
+        output = target.ctl("bundle import", *sorted(stick.iterdir()))
+        return output.out + output.err
+
+    for trip, validity in (("first", "5s"), ("second", "1d"), ("third", "1d")):
+        create_policy(root, f"global/{trip}")
+        output = carry(root, island, validity)
+        create_policy(island, f"island/{trip}")
+        carry(island, root, validity)
+        assert trip in policies(island, "global")
+        assert trip in policies(root, "island")
+        fleet.advance(seconds=6)
+
+    assert output.count(f"skipped, addressed to {root.id}") == 2
+    assert output.count("skipped, BUNDLE_EXPIRED") == 1
+    assert output.count("ALREADY_APPLIED") == 1
+
+
 def test_a_bundle_omits_acknowledged_events(fleet: Fleet, island: Controller) -> None:
     def exported_events(*options: str) -> int:
         [bundle] = fleet.root.export_bundle(island, *options)

@@ -29,7 +29,7 @@ from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.needed import declared_with, needed_in
 from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, images_of, payloads_in
-from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of
+from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of, resolve_peer_id
 from controller.sync.bundle.sboms import SbomChoice, choose_sboms
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
@@ -256,7 +256,8 @@ class BundleMethods(Part):
                 f"recipient_public_key has {len(recipient)} bytes; an X25519 key has {X25519_BYTES}"
             )
         config = self._replica.config
-        peer = AUDITING if request.for_auditors else peer_of(config, self._state, request.audience)
+        audience = resolve_peer_id(config, self._state, request.audience)
+        peer = AUDITING if request.for_auditors else peer_of(config, self._state, audience)
         held = {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
         payloads, sboms = await self._choose_payloads(request, peer), SbomChoice()
         if isinstance(peer.scope, LinkScope):

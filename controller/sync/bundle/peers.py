@@ -62,6 +62,17 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
     return BundlePeer(controller, scope.peer_domain, scope, scope.peer_role is PeerRole.PARENT)
 
 
+def resolve_peer_id(config: ControllerConfig, state: State, name: str) -> str:
+    """Returns the controller ID of the peer whose domain is `name`, or else `name`. Controller IDs take precedence."""
+    domains = dict(children_of(config, state))
+    if config.parent is not None:
+        record = state.authority.records.get(config.controller.domain)
+        domains[config.parent.controller] = record.parent if record is not None else ""
+    if not name or name in domains:
+        return name
+    return next((controller for controller, domain in domains.items() if domain == name), name)
+
+
 def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
     """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a retired child."""
     if reason := why_retired(state, state.authority.domain_served_by(controller) or ""):

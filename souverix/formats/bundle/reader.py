@@ -209,8 +209,13 @@ def _read_head(file: BinaryIO) -> bytes:
     return signed
 
 
+def unverified_manifest(file: BinaryIO) -> bundle_pb2.Manifest:
+    """Returns a bundle's manifest without checking its signature. Raises `BundleRefused`, `OSError`."""
+    return _parse_manifest(_read_head(file))[1]
+
+
 def _parse_manifest(raw: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:
-    """Parses a manifest. Until its signature is verified, it may only be used to find the signing key."""
+    """Parses a manifest. Its content must not be trusted until its signature is verified."""
     try:
         signed = bundle_pb2.SignedManifest.FromString(raw)
         return signed, bundle_pb2.Manifest.FromString(signed.manifest)

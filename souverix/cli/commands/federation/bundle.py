@@ -22,8 +22,10 @@ from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import fill
 from souverix.cli.results import present, word
 from souverix.cli.session import Session, Verbs
-from souverix.client.errors import BadInput, ClientError
+from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.formats.bundle.errors import BundleRefused
 from souverix.formatting import counted, enum_field_name
+from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
 
@@ -35,6 +37,9 @@ INCOMPLETE = "the controller ended the export before it was complete"
 #: Length of raw Ed25519 and X25519 public keys.
 KEY_BYTES = 32
 
+#: Reasons for which a controller rejects a bundle that was valid on an earlier trip.
+OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
+
 FILES = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 
 group = Verbs(
@@ -45,10 +50,10 @@ group = Verbs(
     " contains the acknowledgements. A bundle for a child also contains the payloads that its nodes need.\n\n"
     "\b\n"
     "At the region:\n"
-    "  souverixctl bundle export --to edge-zone-b1-control --out stick/\n"
+    "  souverixctl bundle export --to edge-zone-b1 --out stick/\n"
     "At the zone, then back:\n"
     "  souverixctl bundle import stick/*.svxb\n"
-    "  souverixctl bundle export --to region-b-control --out stick/",
+    "  souverixctl bundle export --to region-b --out stick/",
 )
 
 
@@ -65,7 +70,9 @@ def read_public_key(text: str) -> bytes:
 
 
 @group.command("export")
-@option("--to CONTROLLER", "The recipient.", "audience", required=True)
+@option(
+    "--to CONTROLLER", "The recipient, by controller ID or domain ID.", "audience", required=True
+)
 @option(
     "--out DIR",
     "Directory for the files. It is created if necessary.",
@@ -116,9 +123,9 @@ def export(session: Session, directory: Path, **given: Any) -> None:
     for the platforms of these nodes. It also contains the advisories that the child needs.
 
     \b
-    souverixctl bundle export --to edge-zone-b1-control --out stick/
-    souverixctl bundle export --to edge-zone-b1-control --volume-size 4GB --valid-for 60d
-    souverixctl bundle export --to edge-zone-b1-control --without-payload all
+    souverixctl bundle export --to edge-zone-b1 --out stick/
+    souverixctl bundle export --to edge-zone-b1 --volume-size 4GB --valid-for 60d
+    souverixctl bundle export --to edge-zone-b1 --without-payload all
     """
     request = controller_pb2.ExportBundleRequest()
     fill(request, given)
@@ -251,16 +258,26 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     If a file is refused, nothing of it takes effect. You can give the files in any order: those that need something
     from another one are imported after it.
 
+    Files from earlier trips can stay in the directory. Bundles addressed to other controllers are skipped, unless none
+    is addressed to this one. An expired bundle is skipped if a newer one from the same exporter is given.
+
     \b
-    souverixctl bundle import stick/region-b-control-to-edge-zone-b1-control-812.svxb
+    souverixctl bundle import stick/*.svxb
     """
-    waiting = list(files)
-    for path in waiting:
-        path.open("rb").close()
+    manifests = _skip_other_recipients(session, {path: _read_manifest(path) for path in files})
+    waiting = list(manifests)
     while waiting:
         gaps = []
         for path in waiting:
-            result = _import_one(session, path, check_only=check_only)
+            try:
+                result = _import_one(session, path, check_only=check_only)
+            except Refused as error:
+                if error.reason not in OUTDATED_REASONS or not _is_superseded(path, manifests):
+                    raise
+                session.output.warn(
+                    f"{path.name}: skipped, {error.reason}; a newer bundle replaces it"
+                )
+                continue
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
                 gaps.append((path, result))
             else:
@@ -273,6 +290,40 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
         waiting = [path for path, _ in gaps]
+
+
+def _read_manifest(path: Path) -> bundle_pb2.Manifest:
+    """Returns the unverified manifest. It is empty for a damaged file, which the controller rejects and audits."""
+    # Imported late: many commands load this module, and few need cryptography.
+    from souverix.formats.bundle.reader import unverified_manifest
+
+    with path.open("rb") as file, suppress(BundleRefused):
+        return unverified_manifest(file)
+    return bundle_pb2.Manifest()
+
+
+def _skip_other_recipients(
+    session: Session, manifests: Mapping[Path, bundle_pb2.Manifest]
+) -> Mapping[Path, bundle_pb2.Manifest]:
+    """Drops the bundles for other controllers. If none would remain, it keeps them all, so that the import fails."""
+    if len({each.audience for each in manifests.values()}) == 1:
+        return manifests
+    controller = session.connection.call(controller_pb2.GetStatusRequest()).controller
+    own = {path: each for path, each in manifests.items() if each.audience in (controller, "")}
+    if not own:
+        return manifests
+    for path in sorted(manifests.keys() - own.keys()):
+        session.output.note(f"{path.name}: skipped, addressed to {manifests[path].audience[:63]}")
+    return own
+
+
+def _is_superseded(path: Path, manifests: Mapping[Path, bundle_pb2.Manifest]) -> bool:
+    """Tells whether there is a newer bundle from the same exporter, which repeats all unacknowledged events."""
+    old = manifests[path]
+    return any(
+        each.exporter == old.exporter and each.create_time.seconds > old.create_time.seconds
+        for each in manifests.values()
+    )
 
 
 def _import_one(session: Session, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
