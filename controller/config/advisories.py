@@ -12,7 +12,7 @@ from souverix.settings.declaration import Rule, at_least
 
 @dataclass(frozen=True, slots=True)
 class AdvisorySourceSection:
-    """A URL from which the master imports advisories on a schedule."""
+    """A URL from which the leader imports advisories on a schedule."""
 
     #: Name of the source, for messages.
     name: Id

@@ -119,7 +119,7 @@ class LogSection:
     prefix: str = "/souverix"
     #: Program that the controller starts as its own etcd.
     etcd_binary: str = "etcd"
-    #: A master that dies or hangs is replaced after this time.
+    #: A leader that dies or hangs is replaced after this time.
     lease_ttl_s: Annotated[float, at_least(1)] = 5.0
     #: How much of the log the store may hold, in MiB. Above it, the older half is kept in the archive only. The default
     #: is an eighth of etcd's default quota: etcd's file also holds what is not compacted yet, and never shrinks on a
@@ -185,7 +185,7 @@ class AuthoritySection:
     directory: str = ""
     #: File whose first line is the passphrase of the key. Empty: the key is not encrypted.
     passphrase_file: str = ""
-    #: The pkcs11: URI of the key, with module-path and pin-source; the same at all replicas. The master moves a key
+    #: The pkcs11: URI of the key, with module-path and pin-source; the same at all replicas. The leader moves a key
     #: that is in a file there. Empty: the key stays where it is.
     key: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
@@ -428,7 +428,7 @@ class ControllerConfig:
     telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
     attention: AttentionSection = field(default_factory=AttentionSection)
     lifecycle: LifecycleSection = field(default_factory=LifecycleSection)
-    #: Only the master sends.
+    #: Only the leader sends.
     webhooks: tuple[WebhookSection, ...] = ()
     #: Without this section, audit entries are not sent.
     audit_receiver: AuditReceiverSection | None = None

@@ -145,7 +145,7 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
 
 
 def _load_first_facts(replica: Replica) -> None:
-    """Loads the files whose content the master would write to the log. Raises `ConfigError`."""
+    """Loads the files whose content the leader would write to the log. Raises `ConfigError`."""
     config, state, credentials = replica.config, replica.state, replica.credentials
     own_domain = config.controller.domain
     if config.trust.genesis and own_domain not in state.authority.records:

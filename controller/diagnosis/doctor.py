@@ -44,7 +44,7 @@ class Examination:
     findings: list[Finding]
     #: None: it has not answered.
     status: controller_pb2.GetStatusResponse | None = None
-    #: None: only the master knows them.
+    #: None: only the leader knows them.
     peers: controller_pb2.ListPeersResponse | None = None
 
 
@@ -108,7 +108,7 @@ def _test_authority_key(
         else:
             yield finding(Outcome.OK, f"{key.uri.name} signs")
     elif config.authority is not None and config.authority.key:
-        cure = "restart the master with this setting; if it stays so, `souverixctl get attention` says why"
+        cure = "restart the leader with this setting; if it stays so, `souverixctl get attention` says why"
         yield finding(Outcome.WARNING, "it is still in a file, although authority.key is set", cure)
 
 
@@ -134,11 +134,11 @@ def _test_own_listener(
 
 def _own_role(answer: Answer) -> Finding:
     if not answer.HasField("standby"):
-        return Finding(Step.ROLE, Outcome.OK, "it is the master")
-    if master := answer.standby.master_address:
-        return Finding(Step.ROLE, Outcome.OK, f"it is a standby; the master is {master}")
+        return Finding(Step.ROLE, Outcome.OK, "it is the leader")
+    if leader := answer.standby.leader_address:
+        return Finding(Step.ROLE, Outcome.OK, f"it is a standby; the leader is {leader}")
     cure = "repeat in some seconds; if it stays so, the replica does not reach its log: read its log lines"
-    return Finding(Step.ROLE, Outcome.FAILED, "it is not the master, and knows none", cure)
+    return Finding(Step.ROLE, Outcome.FAILED, "it is not the leader, and knows none", cure)
 
 
 def _ask_replica(found: Examination, address: str, tls: ClientTls | None, timeout_s: float) -> None:
@@ -154,7 +154,7 @@ def _test_parent(
 ) -> list[Finding]:
     peers = found.peers.peers if found.peers else ()
     link = next((each for each in peers if each.role == controller_pb2.PEER_ROLE_PARENT), None)
-    # The master has also learned addresses. It names that of its link, or else all.
+    # The leader has also learned addresses. It names that of its link, or else all.
     dialled = link.address.split(",") if link and link.address else []
     addresses = dict.fromkeys((*parent.addresses, *dialled))
     cure = f"let this controller join at {parent.controller}, or correct [parent]"
@@ -180,7 +180,7 @@ def _test_parent(
 
 def _link_finding(link: controller_pb2.Peer | None) -> Finding:
     if link is None:
-        message = "only a running master has a link to the parent"
+        message = "only a running leader has a link to the parent"
         return Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
     if link.state == controller_pb2.PEER_STATE_DISCONNECTED:
         message = f"not linked to {link.controller}: {link.last_error or 'no answer yet'}"

@@ -66,7 +66,7 @@ class NoRoute(ServiceError):
             "LINK_DOWN",
             f"{master} must make this write, and no link leads from {no_way_from} towards it now; nothing was "
             "changed",
-            {"master": master, "no_way_from": no_way_from},
+            {"master_of_record": master, "no_way_from": no_way_from},
             retry_after_ms=1000,
         )
         self.no_way_from = no_way_from
@@ -87,10 +87,10 @@ class JournalError(Exception):
 
 
 class JournalClosed(JournalError):
-    """This replica is not the master, or no longer. The caller must ask the master."""
+    """This replica is not the leader, or no longer. The caller must ask the leader."""
 
-    #: Where the master listens, or "" if unknown.
-    master_address = ""
+    #: Where the leader listens, or "" if unknown.
+    leader_address = ""
 
 
 class JournalOverloaded(JournalError):

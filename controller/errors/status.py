@@ -79,8 +79,8 @@ def status_of(error: BaseException) -> status_pb2.Status:
         return _status(code, error.reason, str(error), error.metadata)
     if isinstance(error, JournalClosed):
         message_with_advice = f"{error}; ask the other addresses of this controller, or retry"
-        hint = {"master_address": error.master_address} if error.master_address else {}
-        return _status(Code.UNAVAILABLE, "NOT_MASTER", message_with_advice, hint, DEFAULT_RETRY_MS)
+        hint = {"leader_address": error.leader_address} if error.leader_address else {}
+        return _status(Code.UNAVAILABLE, "NOT_LEADER", message_with_advice, hint, DEFAULT_RETRY_MS)
     if isinstance(error, JournalOverloaded):
         return _status(Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS)
     if isinstance(error, WriteOutcomeUnknown):

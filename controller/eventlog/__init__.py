@@ -1,1 +1,1 @@
-"""The controller's event log: its interface, adapters for etcd and SQLite, the master's election, and the archive."""
+"""The controller's event log: its interface, adapters for etcd and SQLite, leader election, and the archive."""

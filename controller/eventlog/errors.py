@@ -11,7 +11,7 @@ class LogError(Exception):
 
 
 class Fenced(LogError):
-    """This replica no longer holds the mastership and must step down; nothing was written."""
+    """This replica no longer holds the leadership and must step down; nothing was written."""
 
 
 class HeadMoved(LogError):

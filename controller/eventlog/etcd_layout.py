@@ -14,8 +14,8 @@ class Layout:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        #: Bound to the master's lease; its create_revision, added to the base, is the fencing token.
-        self.mastership = f"{prefix}/mastership".encode()
+        #: Bound to the leader's lease; its create_revision, added to the base, is the fencing token.
+        self.leadership = f"{prefix}/leadership".encode()
         #: The last fencing token of the store from which the log has moved here; absent if it has not.
         self.token_base = f"{prefix}/token-base".encode()
         #: Names the store from which a log is being copied here.
@@ -26,7 +26,7 @@ class Layout:
         self.start = f"{prefix}/start".encode()
         #: Prefix of the keys that tell how far each replica has archived the log.
         self.archived = f"{prefix}/archived/".encode()
-        #: Prefix of the records that masters leave to their successors.
+        #: Prefix of the records that leaders leave to their successors.
         self.records = f"{prefix}/records/".encode()
         #: Prefix of the keys that tell where each replica is reached.
         self.replicas = f"{prefix}/replicas/".encode()

@@ -1,6 +1,6 @@
 """The event log in etcd.
 
-Each append and each trim is one transaction, which checks the mastership. An unknown outcome is resolved before the
+Each append and each trim is one transaction, which checks the leadership. An unknown outcome is resolved before the
 caller gets an answer. Nothing that is stored in etcd is cached here.
 """
 
@@ -44,7 +44,7 @@ from controller.eventlog.etcd.errors import (
 from controller.eventlog.etcd.errors import OutcomeUnknown as AnswerLost
 from controller.eventlog.etcd_import import EtcdImport
 from controller.eventlog.etcd_layout import Layout, as_log_errors
-from controller.eventlog.etcd_mastership import campaign
+from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.etcd_reader import CommitReader
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.eventlog.port import (
@@ -52,8 +52,8 @@ from controller.eventlog.port import (
     MAX_COMMIT_BYTES,
     CommitAt,
     Head,
-    Mastership,
-    MastershipLease,
+    Leadership,
+    LeadershipLease,
     Reclaimed,
     Space,
 )
@@ -61,7 +61,7 @@ from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 RESOLVE_TIMEOUT_S = 20.0
 """Time limit for finding out the outcome of an append. It is several times a common lease: after that, this replica is
-no longer master, and only its successor needs the answer.
+no longer leader, and only its successor needs the answer.
 """
 
 EMBEDDED_MIN_FREE_BYTES = 66 * 1024 * 1024
@@ -160,7 +160,7 @@ class EtcdLog:
             raise LogCorrupt(f"{self._layout.head.decode()} is gone")
         return decode_head(reply.kvs[0].value)
 
-    async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
@@ -170,14 +170,14 @@ class EtcdLog:
         key = self._layout.commit(expected.next_offset)
         stored = encode_commit(expected.hash, commit)
         compare = [
-            self._holds(mastership),
+            self._holds(leadership),
             value_is(self._layout.head, encode_head(expected)),
         ]
         success = [put(key, stored), put(self._layout.head, encode_head(appended))]
-        failure = [get(key), get(self._layout.mastership), get(self._layout.head)]
+        failure = [get(key), get(self._layout.leadership), get(self._layout.head)]
         reply = await self._propose_until_answered(compare, success, failure)
         if not reply.succeeded:
-            self._check_refusal(reply, mastership, expected, stored)
+            self._check_refusal(reply, leadership, expected, stored)
         self._reader.appended(expected.next_offset, len(commit))
         return appended
 
@@ -190,7 +190,7 @@ class EtcdLog:
         """Send the identical transaction until one attempt is answered.
 
         Its conditions allow at most one attempt to succeed. Once one attempt is answered, no earlier one can still take
-        effect: the head has moved, or the mastership has ended.
+        effect: the head has moved, or the leadership has ended.
         """
         self._check_disk_space()
         deadline_s = time.monotonic() + RESOLVE_TIMEOUT_S
@@ -267,25 +267,25 @@ class EtcdLog:
             return decode_head(reply.kvs[0].value)
         return Head(0, EMPTY_HASH, (await self.head()).nonce)
 
-    async def trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
+    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected`."""
         key, encoded_head = self._layout.start, encode_head(start)
         untrimmed = expected.next_offset == 0
         compare = [
-            self._holds(mastership),
+            self._holds(leadership),
             created_at(key, 0) if untrimmed else value_is(key, encode_head(expected)),
         ]
         dropped = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
-        failure = [get(key), get(self._layout.mastership)]
+        failure = [get(key), get(self._layout.leadership)]
         reply = await self._propose_until_answered(
             compare, [put(key, encoded_head), dropped], failure
         )
         if reply.succeeded:
             return
-        kvs, master = (response.response_range.kvs for response in reply.responses)
+        kvs, leader = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == encoded_head:
             return
-        self._check_mastership(master, mastership)
+        self._check_leadership(leader, leadership)
         start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
         raise HeadMoved(f"the log starts at {start_offset}, not at {expected.next_offset}")
 
@@ -341,18 +341,18 @@ class EtcdLog:
             reply = await self._etcd.range(prefix, prefix_end(prefix))
         return {kv.key[len(prefix) :].decode(): int(kv.value) for kv in reply.kvs}
 
-    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+    async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
         self._check_disk_space()
-        master = self._layout.mastership
+        leader = self._layout.leadership
         with as_log_errors():
             reply = await self._etcd.txn(
-                [self._holds(mastership)],
+                [self._holds(leadership)],
                 [put(self._layout.records + name.encode(), record)],
-                [get(master)],
+                [get(leader)],
             )
         if not reply.succeeded:
-            self._check_mastership(reply.responses[0].response_range.kvs, mastership)
+            self._check_leadership(reply.responses[0].response_range.kvs, leadership)
 
     async def get_record(self, name: str) -> bytes:
         """Implements Log.get_record."""
@@ -371,31 +371,31 @@ class EtcdLog:
         """Implements Log.follow."""
         return self._reader.follow(first_offset)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
         """Implements Log.campaign."""
         with as_log_errors():
             return await campaign(
-                self._etcd, self._layout.mastership, candidate, ttl_s, self._token_base
+                self._etcd, self._layout.leadership, candidate, ttl_s, self._token_base
             )
 
-    async def current_master(self) -> str | None:
-        """Implements Log.current_master."""
+    async def current_leader(self) -> str | None:
+        """Implements Log.current_leader."""
         with as_log_errors():
-            reply = await self._etcd.range(self._layout.mastership)
+            reply = await self._etcd.range(self._layout.leadership)
         return reply.kvs[0].value.decode() if reply.kvs else None
 
-    def _holds(self, mastership: Mastership) -> pb.Compare:
-        # Revision 0 would be the condition that nobody is master.
-        return created_at(self._layout.mastership, (mastership.token - self._token_base) or -1)
+    def _holds(self, leadership: Leadership) -> pb.Compare:
+        # Revision 0 would be the condition that nobody is leader.
+        return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
     def _check_refusal(
-        self, reply: pb.TxnResponse, mastership: Mastership, expected: Head, stored: bytes
+        self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, stored: bytes
     ) -> None:
         """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
-        kvs, master, head = (response.response_range.kvs for response in reply.responses)
+        kvs, leader, head = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == stored:
             return
-        self._check_mastership(master, mastership)
+        self._check_leadership(leader, leadership)
         if not head:
             raise LogCorrupt("the log's head is gone")
         actual = decode_head(head[0].value)
@@ -403,7 +403,7 @@ class EtcdLog:
             raise LogCorrupt("this is another log than the one opened: its nonce differs")
         raise HeadMoved(f"the log ends at {actual.next_offset}, not at {expected.next_offset}")
 
-    def _check_mastership(self, master: Sequence[pb.KeyValue], mastership: Mastership) -> None:
-        if not master or self._token_base + master[0].create_revision != mastership.token:
-            holder = f"{master[0].value.decode()} is" if master else "nobody is"
-            raise Fenced(f"mastership {mastership.token} has ended; {holder} master now")
+    def _check_leadership(self, leader: Sequence[pb.KeyValue], leadership: Leadership) -> None:
+        if not leader or self._token_base + leader[0].create_revision != leadership.token:
+            holder = f"{leader[0].value.decode()} is" if leader else "nobody is"
+            raise Fenced(f"leadership {leadership.token} has ended; {holder} leader now")

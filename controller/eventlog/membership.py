@@ -117,7 +117,7 @@ class ClusterMember:
             f"--initial-advertise-peer-urls={own}",
             f"--initial-cluster={','.join([f'{self.name}={own}', *peers])}",
             f"--initial-cluster-token={token}" if token else "--initial-cluster-state=existing",
-            # A member that was cut off does not depose the leader when it returns.
+            # A member that was cut off does not depose the etcd leader when it returns.
             "--pre-vote",
         ]
 

@@ -61,7 +61,7 @@ class Reclaimed:
 
 
 @dataclass(frozen=True, slots=True)
-class Mastership:
+class Leadership:
     """Proof of an election. The token grows with each one, and every append is checked against it."""
 
     token: int
@@ -74,11 +74,11 @@ def hash_after(previous: bytes, commit: bytes) -> bytes:
     return hasher.digest()
 
 
-class MastershipLease(Protocol):
-    """A mastership that lasts as long as it is renewed. It may be wrong after a pause, so appends check the token."""
+class LeadershipLease(Protocol):
+    """A leadership that lasts as long as it is renewed. It may be wrong after a pause, so appends check the token."""
 
     @property
-    def mastership(self) -> Mastership:
+    def leadership(self) -> Leadership:
         """The token to append with."""
 
     @property
@@ -89,7 +89,7 @@ class MastershipLease(Protocol):
         """Wait until the lease is lost or released."""
 
     async def release(self) -> None:
-        """Give up the mastership at once, so that another replica need not wait until the lease expires."""
+        """Give up the leadership at once, so that another replica need not wait until the lease expires."""
 
 
 class Log(Protocol):
@@ -115,7 +115,7 @@ class Log(Protocol):
         Raises LogUnavailable.
         """
 
-    async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Append one commit at `expected` in one transaction. Return the new head once the commit is durable.
 
         An unknown outcome is resolved here: the identical bytes are sent again under the same conditions. If these no
@@ -146,18 +146,18 @@ class Log(Protocol):
         wait.
         """
 
-    async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
-        """Wait until this candidate holds the mastership. Outages only cause a wait.
+    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
+        """Wait until this candidate holds the leadership. Outages only cause a wait.
 
-        `candidate` (replica id and advertised address) is what current_master shows to others. The store may grant a
+        `candidate` (replica id and advertised address) is what current_leader shows to others. The store may grant a
         longer lease than `ttl_s`. Raises LogRefused.
         """
 
-    async def current_master(self) -> str | None:
-        """Return the candidate that holds the mastership, or None. Raises LogUnavailable."""
+    async def current_leader(self) -> str | None:
+        """Return the candidate that holds the leadership, or None. Raises LogUnavailable."""
 
-    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
-        """Store a small record beside the log, for the next masters. It replaces the earlier one of this name.
+    async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
+        """Store a small record beside the log, for the next leaders. It replaces the earlier one of this name.
 
         Raises Fenced and LogRefused (nothing was stored), and LogUnavailable (it may be stored).
         """
@@ -184,7 +184,7 @@ class StoredLog(Log, Protocol):
     async def start(self) -> Head:
         """Return offset and hash at the start of the store's part of the log. Raises LogUnavailable, LogCorrupt."""
 
-    async def trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
+    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         """Drop all commits before `start` in one transaction, if the log starts at `expected`.
 
         Drop at most a few thousand commits at a time, because one transaction deletes them all. An unknown outcome is

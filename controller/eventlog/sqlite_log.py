@@ -1,12 +1,12 @@
 """The event log in SQLite, for a single replica or a machine without etcd.
 
-The log has a database file, and a lock file beside it. The process that holds the lock is master. All blocking calls
+The log has a database file, and a lock file beside it. The process that holds the lock is leader. All blocking calls
 run in order in one thread of the log. No transaction is open while the code waits for the lock.
 
 The lock belongs to an open file. It ends with the process, however the process dies, and it does not expire. So a
-paused master stays master. This is acceptable, because no second machine could take over.
+paused leader stays leader. This is acceptable, because no second machine could take over.
 
-If the disk takes no writes, only commits fail. The log can still be opened and read, and it has a master: the lock
+If the disk takes no writes, only commits fail. The log can still be opened and read, and it has a leader: the lock
 decides who that is, and the next commit records the election.
 """
 
@@ -53,7 +53,7 @@ from controller.eventlog.port import (
     MAX_COMMIT_BYTES,
     CommitAt,
     Head,
-    Mastership,
+    Leadership,
     Reclaimed,
     Space,
 )
@@ -80,11 +80,11 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class SqliteMastershipLease:
-    """A mastership held through a lock on a file, which ends with the process, however the process dies."""
+class SqliteLeadershipLease:
+    """A leadership held through a lock on a file, which ends with the process, however the process dies."""
 
-    def __init__(self, lock: int, mastership: Mastership) -> None:
-        self.mastership = mastership
+    def __init__(self, lock: int, leadership: Leadership) -> None:
+        self.leadership = leadership
         self._lock: int | None = lock
         self._ended = asyncio.Event()
 
@@ -121,7 +121,7 @@ class SqliteLog:
         self._pending_election: tuple[int, str] | None = None
         self._closed = False
         self._appended = asyncio.Event()
-        self._leases: list[SqliteMastershipLease] = []
+        self._leases: list[SqliteLeadershipLease] = []
 
     @property
     def identity(self) -> str:
@@ -156,13 +156,13 @@ class SqliteLog:
         """Implements Log.head."""
         return await self._run(self._head)
 
-    async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
                 f"a commit of {len(commit)} bytes exceeds {MAX_COMMIT_BYTES}; split it"
             )
-        appended = await self._run(lambda: self._append(mastership, expected, commit))
+        appended = await self._run(lambda: self._append(leadership, expected, commit))
         self._appended.set()
         self._appended = asyncio.Event()
         return appended
@@ -179,9 +179,9 @@ class SqliteLog:
         """Implements StoredLog.start."""
         return await self._run(self._start)
 
-    async def trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
+    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         """Implements StoredLog.trim."""
-        await self._run(lambda: self._trim(mastership, expected, start))
+        await self._run(lambda: self._trim(leadership, expected, start))
 
     async def reclaim(self) -> Reclaimed:
         """Implements StoredLog.reclaim. Works in small steps, so that appends can run in between."""
@@ -205,9 +205,9 @@ class SqliteLog:
         query = "SELECT replica, log_offset FROM archived"
         return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
 
-    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+    async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
-        await self._run(lambda: self._put_record(mastership, name, record))
+        await self._run(lambda: self._put_record(leadership, name, record))
 
     async def get_record(self, name: str) -> bytes:
         """Implements Log.get_record."""
@@ -234,7 +234,7 @@ class SqliteLog:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(appended.wait(), POLL_S)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> SqliteMastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> SqliteLeadershipLease:
         """Implements Log.campaign. `ttl_s` is ignored, because the lock ends with the process."""
         logged_error = ""
         while True:
@@ -246,24 +246,24 @@ class SqliteLog:
                 if str(error) != logged_error:
                     logged_error = str(error)
                     _log.warning(
-                        "cannot acquire mastership until the disk is writable: %s", logged_error
+                        "cannot acquire leadership until the disk is writable: %s", logged_error
                     )
                 await asyncio.sleep(POLL_S)
 
-    async def _campaign(self, candidate: str) -> SqliteMastershipLease:
+    async def _campaign(self, candidate: str) -> SqliteLeadershipLease:
         lock = await self._lock()
         try:
             token = await self._run(lambda: self._elect(candidate))
         except BaseException:
             os.close(lock)
             raise
-        lease = SqliteMastershipLease(lock, Mastership(token))
+        lease = SqliteLeadershipLease(lock, Leadership(token))
         self._leases = [earlier for earlier in self._leases if earlier.valid] + [lease]
         return lease
 
-    async def current_master(self) -> str | None:
-        """Implements Log.current_master."""
-        return await self._run(self._current_master)
+    async def current_leader(self) -> str | None:
+        """Implements Log.current_leader."""
+        return await self._run(self._current_leader)
 
     async def _run(self, work: Callable[[], T]) -> T:
         """Run blocking work in the log's own thread, after all earlier work."""
@@ -341,13 +341,13 @@ class SqliteLog:
     def _head(self) -> Head:
         return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
 
-    def _append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    def _append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Try until the disk confirms. The conditions allow at most one attempt to succeed."""
         appended = expected.after(commit)
         stored = encode_commit(expected.hash, commit)
         for attempt in range(1, COMMIT_TRIES + 1):
             try:
-                self._propose(mastership, expected, appended, stored)
+                self._propose(leadership, expected, appended, stored)
                 return appended
             except sqlite3.Error as error:
                 refused = attempt == 1 and is_surely_not_written(error)
@@ -357,14 +357,14 @@ class SqliteLog:
         raise OutcomeUnknown(f"{self._path}: the disk does not confirm a commit: {last_error}")
 
     def _propose(
-        self, mastership: Mastership, expected: Head, appended: Head, stored: bytes
+        self, leadership: Leadership, expected: Head, appended: Head, stored: bytes
     ) -> None:
         connection = self._connection
         with transaction(connection):
             head = self._head()
             if head != expected and self._stored(expected.next_offset) == stored:
                 return
-            self._check_mastership(mastership)
+            self._check_leadership(leadership)
             if head.nonce != expected.nonce:
                 raise LogCorrupt("this is another log than the one opened: its nonce differs")
             if head != expected:
@@ -372,20 +372,20 @@ class SqliteLog:
             connection.execute("INSERT INTO commits VALUES (?, ?)", (expected.next_offset, stored))
             connection.execute("UPDATE log SET head = ?", (encode_head(appended),))
 
-    def _check_mastership(self, mastership: Mastership) -> None:
-        """Raise Fenced unless this is the latest mastership. Record its election if that is not yet written. Call this
+    def _check_leadership(self, leadership: Leadership) -> None:
+        """Raise Fenced unless this is the latest leadership. Record its election if that is not yet written. Call this
         within a transaction.
         """
         (token,) = self._connection.execute("SELECT token FROM log").fetchone()
         if (
             self._pending_election is not None
-            and token < mastership.token == self._pending_election[0]
+            and token < leadership.token == self._pending_election[0]
         ):
             self._connection.execute(
                 "UPDATE log SET token = ?, candidate = ?", self._pending_election
             )
-        elif token != mastership.token:
-            raise Fenced(f"mastership {mastership.token} has ended; {token} is the last one")
+        elif token != leadership.token:
+            raise Fenced(f"leadership {leadership.token} has ended; {token} is the last one")
 
     def _stored(self, offset: int) -> bytes | None:
         row = self._connection.execute(
@@ -421,13 +421,13 @@ class SqliteLog:
         head, start = self._connection.execute("SELECT head, start FROM log").fetchone()
         return decode_head(start) if start else Head(0, EMPTY_HASH, decode_head(head).nonce)
 
-    def _trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
+    def _trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         connection = self._connection
         with transaction(connection):
             actual = self._start()
             if actual == start:
                 return
-            self._check_mastership(mastership)
+            self._check_leadership(leadership)
             if actual != expected:
                 raise HeadMoved(
                     f"the log starts at {actual.next_offset}, not at {expected.next_offset}"
@@ -441,9 +441,9 @@ class SqliteLog:
                 "INSERT OR REPLACE INTO archived VALUES (?, ?)", (replica, offset)
             )
 
-    def _put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+    def _put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         with transaction(self._connection):
-            self._check_mastership(mastership)
+            self._check_leadership(leadership)
             self._connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (name, record))
 
     def _hash_before(self, offset: int) -> bytes:
@@ -481,15 +481,15 @@ class SqliteLog:
         return lock
 
     def _elect(self, candidate: str) -> int:
-        """Return the token of the next mastership. The caller must hold the lock."""
+        """Return the token of the next leadership. The caller must hold the lock."""
         (last,) = self._connection.execute("SELECT token FROM log").fetchone()
         token: int = max(last, self._pending_election[0] if self._pending_election else 0) + 1
         self._pending_election = (token, candidate)
         with suppress(sqlite3.OperationalError), transaction(self._connection):
-            self._check_mastership(Mastership(token))
+            self._check_leadership(Leadership(token))
         return token
 
-    def _current_master(self) -> str | None:
+    def _current_leader(self) -> str | None:
         free = self._try_lock(fcntl.LOCK_SH)
         if free is not None:
             os.close(free)

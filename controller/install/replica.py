@@ -1,6 +1,6 @@
 """The part of `souverix-controller join` that makes this host a further replica of a controller.
 
-The master sends a backup that only this host can open. The new settings are those in it, with what differs between
+The leader sends a backup that only this host can open. The new settings are those in it, with what differs between
 replicas replaced. The backup proves its origin, also if somebody has carried it: it has the key of the domain's
 authority.
 """
@@ -49,7 +49,7 @@ from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import request_text
 from souverix.join.errors import JoinRefused
 from souverix.join.listener import Pinned
-from souverix.join.replica import ask_master
+from souverix.join.replica import ask_leader
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import address_of, advertised, host_of, is_loopback
@@ -104,7 +104,7 @@ def join_as_replica(
             file = answer or (installation.unfinished / "answer").open("w+b")
         with file:
             if answer is None:
-                asyncio.run(ask_master(token, request, file, installation.wait_s))
+                asyncio.run(ask_leader(token, request, file, installation.wait_s))
             try:
                 reader = BackupReader(file, key)
                 carried_to = None if answer is None else request.recipient_public_key
@@ -221,7 +221,7 @@ def _write_keys(files: dict[str, bytes], token: Token, installation: Installatio
 
 
 def _settings(text: str, token: Token, installation: Installation, member_port: int) -> str:
-    """Returns the master's settings as those of the new replica."""
+    """Returns the leader's settings as those of the new replica."""
     before = tomllib.loads(text)
     changes: dict[str, dict[str, Any]] = {
         "controller": {"replica": token.details.name, "data_dir": str(installation.data_dir)},
@@ -250,7 +250,7 @@ def _settings(text: str, token: Token, installation: Installation, member_port: 
 def write_named_files(files: dict[str, bytes], config: ControllerConfig, config_dir: Path) -> None:
     """Writes the files that the settings name, unless this host has its own. Raises `JoinRefused`.
 
-    The master has chosen paths and content. That must not make it root on this host.
+    The leader has chosen paths and content. That must not make it root on this host.
     """
     for file in named_files(config):
         setting, path = file.setting, file.path

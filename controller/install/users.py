@@ -33,7 +33,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
     """Issue a certificate for the person NAME, with the authority that this controller uses now.
 
     Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role. The audit
-    log gets it when this replica is master.
+    log gets it when this replica is leader.
 
     \b
     souverix-controller issue-user alice --config /etc/souverix/global.toml --out alice

@@ -73,7 +73,7 @@ class _Answer(NamedTuple):
 
 
 class AttestationScheduler:
-    """Requests and records the attestations of linked nodes while this replica is master."""
+    """Requests and records the attestations of linked nodes while this replica is leader."""
 
     def __init__(
         self, replica: Replica, links: Links, verifier: Verifier, budgets: Budgets

@@ -58,7 +58,7 @@ class Account:
 class Budgets:
     """The two accounts of each node.
 
-    That for reports is in their events, so it outlasts a change of master and a move. That for uploads is in memory,
+    That for reports is in their events, so it outlasts a change of leader and a move. That for uploads is in memory,
     because they are paid before any event exists: blobs, handshakes and attestation statements.
     """
 

@@ -1,4 +1,4 @@
-"""Delivers commands to nodes during one mastership. Each delivery is recorded before the command is sent.
+"""Delivers commands to nodes during one leadership. Each delivery is recorded before the command is sent.
 
 The decisions about deliveries are made by `Deliverer` in `controller/fleet/command/deliverer.py`.
 """
@@ -82,7 +82,7 @@ FACTS_PER_SLICE = 500
 
 
 class Dispatcher:
-    """Delivers commands while this replica is master."""
+    """Delivers commands while this replica is leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
@@ -294,9 +294,9 @@ class Dispatcher:
             if record is not None:
                 delivery, by = record
                 by_incarnation = by.origin == journal.identity.origin
-                by_mastership = by_incarnation and delivery.fencing_token == journal.fencing_token
+                by_leadership = by_incarnation and delivery.fencing_token == journal.fencing_token
                 recorded[node] = Recorded(
-                    delivery, by_mastership, by_incarnation, link_ids.get(delivery.target)
+                    delivery, by_leadership, by_incarnation, link_ids.get(delivery.target)
                 )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)

@@ -41,14 +41,14 @@ from souverix.v1 import connectivity_pb2
 
 _log = logging.getLogger(__name__)
 
-#: Time that nodes get to come back after a change of master, in lease times: one to leave the old stream, two for the
+#: Time that nodes get to come back after a change of leader, in lease times: one to leave the old stream, two for the
 #: retry delay.
 RECONNECT_LEASES = 3
 
 #: Least time that nodes get to come back, however short the lease is.
 MIN_RECONNECT_S = 10.0
 
-#: Nodes read in one slice after a change of master. A slice takes some ten milliseconds.
+#: Nodes read in one slice after a change of leader. A slice takes some ten milliseconds.
 NODES_PER_SLICE = 1_000
 
 _MODES: frozenset[int] = frozenset(Mode)
@@ -68,7 +68,7 @@ SWEEP_PAUSE_S = 0.01
 
 
 class ConnectivityRecorder:
-    """Records the transitions of nodes while this replica is master."""
+    """Records the transitions of nodes while this replica is leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
@@ -130,7 +130,7 @@ class ConnectivityRecorder:
             self._enqueue(change, path)
 
     async def run(self, journal: Journal) -> None:
-        """Records transitions until cancelled. Nodes that were linked to an earlier master get time to come back."""
+        """Records transitions until cancelled. Nodes that were linked to an earlier leader get time to come back."""
         self._queue.clear()
         self._table.clear()
         try:
@@ -319,8 +319,8 @@ class ConnectivityRecorder:
 @cache
 def _not_reconnected(grace_s: float) -> Disconnect:
     """Returns why a recorded node has no link. All nodes share the object: a million would take 140 MiB."""
-    detail = f"no link within {grace_s:g} s of the change of master"
-    return Disconnect("not_back_after_change_of_master", detail)
+    detail = f"no link within {grace_s:g} s of the change of leader"
+    return Disconnect("not_back_after_change_of_leader", detail)
 
 
 def _relay_of(link: Link) -> str:

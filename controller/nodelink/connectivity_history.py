@@ -77,7 +77,7 @@ class ChangeQueue:
         return min(waits_s, default=None)
 
     def clear(self) -> None:
-        """Drops all waiting transitions. The next mastership determines the modes itself."""
+        """Drops all waiting transitions. The next leadership determines the modes itself."""
         self._waiting.clear()
 
     def _held_s(self, node: str, now_s: float) -> float:

@@ -68,7 +68,7 @@ _DELETABLE = ("policies/", "artifacts/", "rollouts/")
 
 
 class DriftCorrector:
-    """Sends desired states while this replica is master."""
+    """Sends desired states while this replica is leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica

@@ -58,12 +58,12 @@ class ConnectionRejected(Exception):
         reason: nodelink_pb2.LinkEnd,
         message: str,
         retry_after_s: float = 0,
-        master_address: str = "",
+        leader_address: str = "",
     ) -> None:
         super().__init__(message)
         self.reason = reason
         self.retry_after_s = retry_after_s
-        self.master_address = master_address
+        self.leader_address = leader_address
 
 
 async def next_frame(requests: AsyncIterator[Any], kind: str) -> Any:

@@ -42,7 +42,7 @@ _URGENT_KINDS = frozenset(
 #: Frames without an effect on the node. The fence never changes on a stream, and would only make them larger.
 _UNFENCED_KINDS = frozenset({"heartbeat_ack", "fragment", "receipt"})
 
-NOT_MASTER_MESSAGE = "this replica is no longer the master; try the controller's other addresses"
+NOT_LEADER_MESSAGE = "this replica is no longer the leader; try the controller's other addresses"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ def idle_clock_s() -> float:
 
 
 class Link:
-    """One stream. `has_lease` returns whether the mastership lease is valid. Without it, only goodbyes are sent."""
+    """One stream. `has_lease` returns whether the leadership lease is valid. Without it, only goodbyes are sent."""
 
     def __init__(
         self,
@@ -240,7 +240,7 @@ class Link:
         self.interval_s, self.silence_limit_s = timing.interval_s, timing.node_silence_s
         frame = nodelink_pb2.HeartbeatTiming(
             heartbeat_interval=timedelta(seconds=timing.interval_s),
-            silence_limit=timedelta(seconds=timing.master_silence_s),
+            silence_limit=timedelta(seconds=timing.leader_silence_s),
         )
         self.send(nodelink_pb2.ConnectResponse(heartbeat_timing=frame))
 
@@ -282,8 +282,8 @@ class Link:
             while self.is_open:
                 while self.is_open and (frame := self._next_frame()) is not None:
                     if not self._has_lease():
-                        reason = nodelink_pb2.LINK_END_NOT_MASTER
-                        self.end(reason, "master_lost", NOT_MASTER_MESSAGE, is_transition=False)
+                        reason = nodelink_pb2.LINK_END_NOT_LEADER
+                        self.end(reason, "leader_lost", NOT_LEADER_MESSAGE, is_transition=False)
                         break
                     yield frame
                 if self.is_open:
@@ -314,10 +314,10 @@ class Link:
 
 
 def goodbye(
-    reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, master_address: str = ""
+    reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, leader_address: str = ""
 ) -> nodelink_pb2.ConnectResponse:
     """Returns the frame that ends a link."""
-    body = nodelink_pb2.LinkGoodbye(reason=reason, message=message, master_address=master_address)
+    body = nodelink_pb2.LinkGoodbye(reason=reason, message=message, leader_address=leader_address)
     if retry_after_s > 0:
         body.retry_after.FromMilliseconds(int(retry_after_s * 1000))
     return nodelink_pb2.ConnectResponse(goodbye=body)

@@ -98,27 +98,27 @@ class LinkManager:
 
     @property
     def is_serving(self) -> bool:
-        """Returns whether agents are accepted: this replica is the master and the service's `run` runs."""
-        return self.journal is not None and self.replica.is_master
+        """Returns whether agents are accepted: this replica is the leader and the service's `run` runs."""
+        return self.journal is not None and self.replica.is_leader
 
     def reset(self) -> None:
-        """Clears measurements and staged backlogs of an earlier mastership."""
+        """Clears measurements and staged backlogs of an earlier leadership."""
         self.suspended_replays.clear()
         self.replays.clear()
         for task in self._tasks:
             task.cancel()
 
     async def serving_journal(self) -> Journal:
-        """Returns the journal of the mastership. Raises `ConnectionRejected`, with the master's name if known."""
+        """Returns the journal of the leadership. Raises `ConnectionRejected`, with the leader's name if known."""
         journal = self.journal
         if journal is not None and self.is_serving:
             return journal
-        master = await self.replica.master_hint.master()
+        leader = await self.replica.leader_hint.leader()
         raise ConnectionRejected(
-            nodelink_pb2.LINK_END_NOT_MASTER,
-            f"replica {self.replica.config.controller.replica} is not the master of {self.controller}"
-            + (f"; {master} is" if master else ""),
-            master_address=master.rpartition("@")[2],
+            nodelink_pb2.LINK_END_NOT_LEADER,
+            f"replica {self.replica.config.controller.replica} is not the leader of {self.controller}"
+            + (f"; {leader} is" if leader else ""),
+            leader_address=leader.rpartition("@")[2],
         )
 
     def fence(self, placement_epoch: int) -> nodelink_pb2.Fence:
@@ -198,7 +198,7 @@ class LinkManager:
         await self.record_incident(link.domain, link.node, incident, journal)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs work that must continue when its link ends. It is cancelled when the mastership ends."""
+        """Runs work that must continue when its link ends. It is cancelled when the leadership ends."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -71,6 +71,6 @@ class Replays:
                     del self._ended[oldest], self._by_node[oldest]
 
     def clear(self) -> None:
-        """Drops all records. The next mastership starts again."""
+        """Drops all records. The next leadership starts again."""
         self._by_node.clear()
         self._ended.clear()

@@ -2,7 +2,7 @@
 
 Exactly once rests on two things. A link's reports are committed in the order of their gapless numbers. And each commit
 looks up the highest report number among the node's facts. So a repeated report (after a lost acknowledgement, over
-another link, or to another master) is acknowledged but not written again.
+another link, or to another leader) is acknowledged but not written again.
 
 The reports of all links share commits (decision 112). Each link still makes its own request to the journal, so one
 node's fault fails no other's reports.

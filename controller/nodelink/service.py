@@ -1,4 +1,4 @@
-"""The gRPC service `NodeLinkService`: the agents' streams under one mastership. `agent_session.py` serves one."""
+"""The gRPC service `NodeLinkService`: the agents' streams under one leadership. `agent_session.py` serves one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
-from controller.nodelink.link import NOT_MASTER_MESSAGE, Link
+from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session.agent_session import AgentSession
 from controller.nodelink.session_states import SessionState, Step
@@ -47,7 +47,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             )
 
     async def run(self, journal: Journal) -> None:
-        """Serves agents until the mastership ends, then ends all links."""
+        """Serves agents until the leadership ends, then ends all links."""
         link_manager = self.link_manager
         link_manager.reset()
         link_manager.journal = journal
@@ -62,7 +62,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     tasks.create_task(self._sweep(journal))
         finally:
             link_manager.journal = None
-            self.links.end_all(nodelink_pb2.LINK_END_NOT_MASTER, "master_lost", NOT_MASTER_MESSAGE)
+            self.links.end_all(nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
         """Ends all links because the process stops."""

@@ -208,7 +208,7 @@ class SuspendedReplays:
             self._drop(node)
 
     def clear(self) -> None:
-        """Drops everything. The next mastership starts again."""
+        """Drops everything. The next leadership starts again."""
         self._by_node.clear()
         self._size = 0
 

@@ -68,7 +68,7 @@ class Issuer:
         self.queue = SigningQueue()
         #: Where the settings want the key. None: where it is.
         self.key_uri = KeyUri.for_service(section.key) if section.key else None
-        #: What the master cannot do in the PKCS#11 token, by task, even if it can sign.
+        #: What the leader cannot do in the PKCS#11 token, by task, even if it can sign.
         self.key_problems: dict[str, str] = {}
 
     def authority(self) -> Authority:

@@ -1,8 +1,8 @@
-"""Brings the private keys that a master makes to all replicas of its controller.
+"""Brings the private keys that a leader makes to all replicas of its controller.
 
-The master stores them, encrypted, as a record beside the log. So they are in no commit, and no peer gets them. It does
-this before the log puts them to use, and every replica reads the record before it becomes master: a master always has
-the keys that its log demands. Each replica also keeps them in its own key store, from which a master puts the record
+The leader stores them, encrypted, as a record beside the log. So they are in no commit, and no peer gets them. It does
+this before the log puts them to use, and every replica reads the record before it becomes leader: a leader always has
+the keys that its log demands. Each replica also keeps them in its own key store, from which a leader puts the record
 back after the log was moved or restored.
 """
 
@@ -16,7 +16,7 @@ from typing import Protocol
 
 from controller.config.sections import ControllerSection
 from controller.eventlog.errors import LogError
-from controller.eventlog.port import Log, Mastership
+from controller.eventlog.port import Leadership, Log
 from controller.pki.key_envelope import seal, unseal
 from controller.pki.key_store import AUTHORITY, SharedKeys, authority_pem
 from controller.pki.signing_keys import SigningKeys
@@ -36,12 +36,12 @@ RECORD = "keys"
 POLL_INTERVAL_S = 2.0
 
 
-class MasterJournal(Protocol):
-    """The journal of a master."""
+class LeaderJournal(Protocol):
+    """The journal of a leader."""
 
     @property
     def fencing_token(self) -> int:
-        """The token of its mastership."""
+        """The token of its leadership."""
 
 
 class KeySharing:
@@ -92,19 +92,19 @@ class KeySharing:
                     _log.error("failed to fetch the shared keys", extra={"error": str(error)})
             self.follow()
 
-    async def follow_master(self) -> None:
+    async def follow_leader(self) -> None:
         """Fetches the keys again and again, until cancelled. A standby does this."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            with suppress(OSError, TrustError):  # The master reports files that cannot be used.
+            with suppress(OSError, TrustError):  # The leader reports files that cannot be used.
                 await asyncio.to_thread(self._signer.reload)
             with suppress(LogError):  # Following the log reports these.
                 await self.fetch()
 
-    async def share(self, journal: MasterJournal, changes: Mapping[str, bytes | None]) -> None:
+    async def share(self, journal: LeaderJournal, changes: Mapping[str, bytes | None]) -> None:
         """Changes entries for all replicas, all or none; None removes one. Call it before the log needs them.
 
-        Raises `KeyNotInForce`, `TrustError`, `LogError`. After an error, the next master may have them nevertheless.
+        Raises `KeyNotInForce`, `TrustError`, `LogError`. After an error, the next leader may have them nevertheless.
         """
         async with self._lock:
             if why := self.signing_blocked:
@@ -117,7 +117,7 @@ class KeySharing:
             await self._put(journal, shared)
             await self._keep(shared)
 
-    async def export(self, journal: MasterJournal, authority: Authority | None) -> bytes:
+    async def export(self, journal: LeaderJournal, authority: Authority | None) -> bytes:
         """Returns the keys for `KeyStore.install` on a new replica, not encrypted. Raises what `share` raises.
 
         `authority` is the one in use. The new replica gets it even if it is only in the files of the settings so far.
@@ -128,7 +128,7 @@ class KeySharing:
             await self.share(journal, {})
         return self.store.shared.encode()
 
-    async def settle(self, journal: MasterJournal) -> None:
+    async def settle(self, journal: LeaderJournal) -> None:
         """Notes the signing key in force, and puts the record back if it is lost. Raises what `share` raises."""
         if self._logged_problem:
             await self.fetch()
@@ -150,10 +150,10 @@ class KeySharing:
                 await self._keep(found)
             self._record = record
 
-    async def _put(self, journal: MasterJournal, shared: SharedKeys) -> None:
+    async def _put(self, journal: LeaderJournal, shared: SharedKeys) -> None:
         record = seal(shared)
         self._record, self._record_version = b"", 0  # The outcome may be unknown.
-        await self._log.put_record(Mastership(journal.fencing_token), RECORD, record)
+        await self._log.put_record(Leadership(journal.fencing_token), RECORD, record)
         self._record, self._record_version = record, shared.version
 
     async def _keep(self, shared: SharedKeys) -> None:

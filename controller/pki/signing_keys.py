@@ -2,7 +2,7 @@
 
 The log decides which key is in force; a new key alone changes nothing. A rotation works like this:
 
-- The master shares the next key with its replicas (`controller.pki.key_sharing`).
+- The leader shares the next key with its replicas (`controller.pki.key_sharing`).
 - It writes a statement that it continues with the next key. It signs with it from the following commit on.
 - After a crash in between, the log says which key is in force.
 

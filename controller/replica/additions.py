@@ -28,7 +28,7 @@ POLL_S = 2.0
 #: A replica that has not called for so many seconds is not waited for.
 SILENCE_S = 6.0
 
-#: Once one replica has a copy, the others get so many seconds more. Any of them may be the next master.
+#: Once one replica has a copy, the others get so many seconds more. Any of them may be the next leader.
 OTHERS_S = 1.0
 
 #: Most characters that are kept of a replica's problem.

@@ -1,6 +1,6 @@
 """Keeps the store's part of the log small. Every replica runs this task.
 
-Each replica archives the commits that it has applied. Only the master trims the store. It keeps commits that its own
+Each replica archives the commits that it has applied. Only the leader trims the store. It keeps commits that its own
 read model, or the archive of another replica, still needs. For other replicas this has a limit, so that a replica that
 is gone for good cannot fill the store. Peers do not delay trimming: they are served from the archive.
 """
@@ -15,7 +15,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.segment import SEGMENT_BYTES, SEGMENT_COMMITS
 from controller.eventlog.errors import Fenced, HeadMoved, LogError
-from controller.eventlog.port import Mastership
+from controller.eventlog.port import Leadership
 from controller.replica.replica import Replica
 from controller.scheduling.time_slices import TimeSlices
 
@@ -65,7 +65,7 @@ class Compaction:
             try:
                 await self.run_once()
             except (Fenced, HeadMoved, JournalClosed) as error:
-                _log.info("compaction aborted: mastership lost", extra={"reason": str(error)})
+                _log.info("compaction aborted: leadership lost", extra={"reason": str(error)})
             except (LogError, OSError) as error:
                 _log.error("failed to compact the event log", extra={"error": str(error)})
                 pause_s = RETRY_S
@@ -75,7 +75,7 @@ class Compaction:
         """Archives and trims what is due now. After an error, the next call continues from there."""
         try:
             await self._archive()
-            if self._replica.is_master:
+            if self._replica.is_leader:
                 await self._trim()
         finally:
             await self._log.storage()
@@ -100,7 +100,7 @@ class Compaction:
 
     async def _trim(self) -> None:
         log = self._log
-        mastership = Mastership(self._replica.journal().fencing_token)
+        leadership = Leadership(self._replica.journal().fencing_token)
         segments = log.in_both()
         size_bytes = sum(segment.commit_bytes for segment in segments)
         trimmed_bytes = 0
@@ -113,7 +113,7 @@ class Compaction:
                 ):
                     break
                 began_s = time.monotonic()
-                await log.trim(mastership, segment)
+                await log.trim(leadership, segment)
                 self._needs_reclaim = True
                 size_bytes -= segment.commit_bytes
                 trimmed_bytes += segment.commit_bytes

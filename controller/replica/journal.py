@@ -1,4 +1,4 @@
-"""The only writer of a controller's log while this replica is master. It commits requests in groups.
+"""The only writer of a controller's log while this replica is leader. It commits requests in groups.
 
 While one append is in flight, new requests gather for the next commit; there is no timer. A request is a function that
 reads and drafts through a `Proposal`. It runs between appends, so it sees all committed events and the earlier drafts
@@ -31,7 +31,7 @@ from controller.eventlog.errors import (
     LogRefused,
     LogUnavailable,
 )
-from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Log, Mastership
+from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
 from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry.commits import CommitTelemetry
 from federation.events.chain import Signer
@@ -114,7 +114,7 @@ class _Result:
 
 
 class Journal:
-    """Appends proposals to the log under one mastership, and applies them to the state.
+    """Appends proposals to the log under one leadership, and applies them to the state.
 
     `on_applied` is called after each commit, before any caller is answered. It gets the changes, the commit and the
     commit's size in bytes. If it returns an exception, the journal ends. Callers are still answered first, unless their
@@ -126,7 +126,7 @@ class Journal:
     def __init__(
         self,
         log: Log,
-        mastership: Mastership,
+        leadership: Leadership,
         head: Head,
         state: State,
         identity: Identity,
@@ -140,7 +140,7 @@ class Journal:
         self.head = head
         self.clock = HybridClock(state.clock)
         self._log = log
-        self._mastership = mastership
+        self._leadership = leadership
         self._state = state
         self._signer = signer
         self._replica = replica
@@ -160,8 +160,8 @@ class Journal:
 
     @property
     def fencing_token(self) -> int:
-        """The fencing token of the mastership under which every append is made."""
-        return self._mastership.token
+        """The fencing token of the leadership under which every append is made."""
+        return self._leadership.token
 
     @property
     def waiting(self) -> int:
@@ -194,7 +194,7 @@ class Journal:
 
     async def close(self) -> None:
         """Stops writing. Refuses the requests that still wait."""
-        self._fail(JournalClosed("this replica is no longer the master"))
+        self._fail(JournalClosed("this replica is no longer the leader"))
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
@@ -215,7 +215,7 @@ class Journal:
         finally:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    "this replica lost mastership before the log answered; repeat the write with the same "
+                    "this replica lost leadership before the log answered; repeat the write with the same "
                     "request_id"
                 )
             )
@@ -258,12 +258,12 @@ class Journal:
         traces = (result.waiting.trace for result in self._in_flight)
         try:
             with self._telemetry.append(len(self._in_flight), len(built.data), traces):
-                self.head = await self._log.append(self._mastership, self.head, built.data)
+                self.head = await self._log.append(self._leadership, self.head, built.data)
         except (LogUnavailable, CommitTooLarge) as error:
             self._refuse_in_flight(error)
             return
         except (Fenced, HeadMoved, LogRefused) as error:
-            closed = JournalClosed(f"the mastership is lost, and nothing was written: {error}")
+            closed = JournalClosed(f"the leadership is lost, and nothing was written: {error}")
             self._refuse_in_flight(closed)
             self._fail(closed)
             return
@@ -273,7 +273,7 @@ class Journal:
                     f"the log did not confirm the write ({error}); repeat it with the same request_id"
                 )
             )
-            self._fail(JournalClosed(f"the mastership is released: {error}"))
+            self._fail(JournalClosed(f"the leadership is released: {error}"))
             return
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
         rebuild = self._on_applied(applied, built.commit, len(built.data))

@@ -1,6 +1,6 @@
 """Tracks how current a replica's copy of its controller's log is.
 
-A replica that cannot reach its log continues to answer from what it has read. The master is always current while it
+A replica that cannot reach its log continues to answer from what it has read. The leader is always current while it
 holds the lease, because nobody else can write. Every replica regularly asks the log for its end. Once the replica has
 read up to that end, it holds everything written before it asked.
 """
@@ -23,8 +23,8 @@ _log = logging.getLogger(__name__)
 #: Interval in seconds between two requests for the log's end. The answers of a standby are at most about this old.
 POLL_INTERVAL_S = 1.0
 
-#: Age in seconds after which a replica's copy counts as stale. An etcd that elects a leader, or replaces a member,
-#: recovers sooner.
+#: Age in seconds after which a replica's copy counts as stale. A cluster that elects an etcd leader, or replaces a
+#: member, recovers sooner.
 STALE_AFTER_S = 10.0
 
 
@@ -36,19 +36,19 @@ class LogFreshness:
     """How current one replica is."""
 
     def __init__(
-        self, log: Log, state: State, changes: Changes, is_master: Callable[[], bool]
+        self, log: Log, state: State, changes: Changes, is_leader: Callable[[], bool]
     ) -> None:
         self._log = log
         self._state = state
         self._changes = changes
-        self._is_master = is_master
+        self._is_leader = is_leader
         self._in_sync_s = time.monotonic()
         self._scopes: set[asyncio.Timeout] = set()
 
     @property
     def age_s(self) -> float:
         """Seconds since this replica was last known to hold the whole log."""
-        return 0.0 if self._is_master() else time.monotonic() - self._in_sync_s
+        return 0.0 if self._is_leader() else time.monotonic() - self._in_sync_s
 
     @property
     def is_stale(self) -> bool:

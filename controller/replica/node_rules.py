@@ -170,7 +170,7 @@ def check_autonomy(
             f"{master} is master-of-record of domain {domain} and cannot be reached; {identity.controller} has no "
             f"autonomy ({flag}) to write in its place",
             domain=domain,
-            master=master,
+            master_of_record=master,
             permission=flag,
         )
     raise AutonomyLacking(

@@ -1,8 +1,8 @@
-"""The loop that all reconcilers of a master share.
+"""The loop that all reconcilers of a leader share.
 
 A reconciler writes the facts that follow from other facts, each for one kind of key. Its keys wait in a queue: at first
 all that may need work, then those that a commit touched, and those whose time has come. For each key, `reconcile`
-says what to write, or when to requeue the key. So if a reconcile or a mastership is cut short, the next one finds what
+says what to write, or when to requeue the key. So if a reconcile or a leadership is cut short, the next one finds what
 is left.
 
 What is to be written about many keys shares a commit. It is decided again within that commit, because others may have
@@ -41,7 +41,7 @@ KEYS_PER_COMMIT = 16
 
 
 class Reconciler(ABC, Generic[K]):
-    """One reconciler of one replica. Register it with `Host.run_on_master`."""
+    """One reconciler of one replica. Register it with `Host.run_on_leader`."""
 
     #: Shortest time between two commits, in seconds, unless many keys are to be written.
     pause_s = 0.05
@@ -61,7 +61,7 @@ class Reconciler(ABC, Generic[K]):
 
     @abstractmethod
     def begin(self) -> None:
-        """Adds the keys to reconcile when a mastership begins."""
+        """Adds the keys to reconcile when a leadership begins."""
 
     def note(self, applied: Applied) -> None:
         """Adds the keys that a commit touched. Runs within the handling of the commit, so it must be quick."""
@@ -80,7 +80,7 @@ class Reconciler(ABC, Generic[K]):
         write_audit(proposal, record, domain=domain)
 
     async def run(self, journal: Journal) -> None:
-        """Reconciles until cancelled, which is when the mastership ends."""
+        """Reconciles until cancelled, which is when the leadership ends."""
         # The links do not signal the end of the recovery, so this polls.
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)

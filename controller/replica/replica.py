@@ -1,9 +1,9 @@
-"""One replica of a controller: its state, its lifecycle, and its part in the election of the master.
+"""One replica of a controller: its state, its lifecycle, and its part in the election of the leader.
 
 A replica opens its log, checks that it is the log it knows, replays it, and follows it. Meanwhile it campaigns for the
-mastership. It writes only while it is master.
+leadership. It writes only while it is leader.
 
-The lease only says which replica should write. The log checks the fencing token in every append, so a master that was
+The lease only says which replica should write. The log checks the fencing token in every append, so a leader that was
 paused and wakes up cannot write. The state of a standby is some milliseconds behind the log.
 """
 
@@ -19,7 +19,7 @@ from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
-from controller.eventlog.port import EMPTY_HASH, Head, Log, MastershipLease, hash_after
+from controller.eventlog.port import EMPTY_HASH, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
 from controller.eventlog.witness import Continuity
 from controller.fleet.connectivity.table import ConnectivityTable
@@ -45,9 +45,9 @@ from controller.replica.continuity import (
 )
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
+from controller.replica.leader_hint import LeaderHint, candidate_of
 from controller.replica.log_freshness import LogFreshness
-from controller.replica.master_hint import MasterHint, candidate_of
-from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
+from controller.replica.retrying_commits import RETRY_S, LeaderTask, reappend_all, run_with_retries
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
@@ -131,9 +131,9 @@ class Replica:
         self.log = log
         #: The private keys that all replicas have, and this replica's key store.
         self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
-        self.master_hint = MasterHint(log, candidate_of(config))
+        self.leader_hint = LeaderHint(log, candidate_of(config))
         #: How current this replica's copy of the log is.
-        self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_master)
+        self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_leader)
         self.writer = Writer(
             self.state,
             self.journal,
@@ -151,10 +151,10 @@ class Replica:
         #: The incarnation of this controller's own streams.
         self.incarnation = 1
         self._journal: Journal | None = None
-        self._lease: MastershipLease | None = None
-        #: What runs during a mastership, and whether it needs the signing key.
-        self._master_tasks: dict[MasterTask, bool] = {}
-        #: `signing_blocked` when the mastership began, and the event by which a change of it ends the mastership.
+        self._lease: LeadershipLease | None = None
+        #: What runs during a leadership, and whether it needs the signing key.
+        self._leader_tasks: dict[LeaderTask, bool] = {}
+        #: `signing_blocked` when the leadership began, and the event by which a change of it ends the leadership.
         self._blocked = ""
         self._blocked_changed = asyncio.Event()
         self._recent = RecentCommits()
@@ -170,12 +170,12 @@ class Replica:
         """Returns the journal. Raises `JournalClosed` on a standby."""
         if self._journal is None:
             raise JournalClosed(
-                f"replica {self.config.controller.replica} of {self.config.controller.id} is not the master"
+                f"replica {self.config.controller.replica} of {self.config.controller.id} is not the leader"
             )
         return self._journal
 
     @property
-    def is_master(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this replica may write now, as far as it knows."""
         return self._journal is not None and self.lease_valid()
 
@@ -190,10 +190,10 @@ class Replica:
 
     def live_view(self, now_s: float) -> LiveView | None:
         """Returns the live view at a monotonic time: what is not in the log. None on a standby: it has no links."""
-        return LiveView(self.connectivity, self._forwarder, now_s) if self.is_master else None
+        return LiveView(self.connectivity, self._forwarder, now_s) if self.is_leader else None
 
     def lease_valid(self) -> bool:
-        """Returns whether the mastership lease is still valid by this machine's clock."""
+        """Returns whether the leadership lease is still valid by this machine's clock."""
         return self._lease is not None and self._lease.valid
 
     @property
@@ -205,15 +205,15 @@ class Replica:
         """Has writes and plans ask `review` about the vulnerabilities of releases."""
         self.release_review = review
 
-    def run_on_master(self, task: MasterTask, *, needs_signing_key: bool = True) -> None:
-        """Registers a task that runs while this replica is master, and is cancelled when the mastership ends.
+    def run_on_leader(self, task: LeaderTask, *, needs_signing_key: bool = True) -> None:
+        """Registers a task that runs while this replica is leader, and is cancelled when the leadership ends.
 
-        With `needs_signing_key=False`, it also runs while the master may not sign, for example to receive what others
+        With `needs_signing_key=False`, it also runs while the leader may not sign, for example to receive what others
         wrote. Raises `ValueError` if the task is registered already: two instances would undo each other's work.
         """
-        if task in self._master_tasks:
+        if task in self._leader_tasks:
             raise ValueError(f"{task} is registered already")
-        self._master_tasks[task] = needs_signing_key
+        self._leader_tasks[task] = needs_signing_key
 
     async def read_commits(
         self, first_offset: int, max_bytes: int, *, control_only: bool = False
@@ -258,7 +258,7 @@ class Replica:
             while True:
                 lease = await self._run_as_standby()
                 try:
-                    await self._run_as_master(lease)
+                    await self._run_as_leader(lease)
                 finally:
                     with contextlib.suppress(LogError):
                         await lease.release()
@@ -378,10 +378,10 @@ class Replica:
         if blocked != self._blocked and blocked in ("", *PAUSE_REASONS):
             self._blocked_changed.set()
 
-    async def _run_as_standby(self) -> MastershipLease:
+    async def _run_as_standby(self) -> LeadershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
         follower = asyncio.create_task(self._follow(), name="follow")
-        keys = asyncio.create_task(self.keys.follow_master(), name="keys")
+        keys = asyncio.create_task(self.keys.follow_leader(), name="keys")
         campaign = asyncio.create_task(
             self.log.campaign(candidate_of(self.config), self.config.log.lease_ttl_s),
             name="campaign",
@@ -398,8 +398,8 @@ class Replica:
         finally:
             await cancel_and_wait(follower, keys)
 
-    async def _cancel_campaign(self, campaign: asyncio.Task[MastershipLease]) -> None:
-        """Ends a campaign that is no longer needed. Releases the mastership if the campaign won it meanwhile."""
+    async def _cancel_campaign(self, campaign: asyncio.Task[LeadershipLease]) -> None:
+        """Ends a campaign that is no longer needed. Releases the leadership if the campaign won it meanwhile."""
         await cancel_and_wait(campaign)
         if not campaign.cancelled() and campaign.exception() is None:
             with contextlib.suppress(LogError):
@@ -412,7 +412,7 @@ class Replica:
                     self._apply(offset, data)
                 await self.store.wait_for_writer()
 
-    async def _run_as_master(self, lease: MastershipLease) -> None:
+    async def _run_as_leader(self, lease: LeadershipLease) -> None:
         """Writes until the lease is lost or the journal fails."""
         try:
             head = await self.log.head()
@@ -433,7 +433,7 @@ class Replica:
         self._lease = lease
         journal = Journal(
             self.log,
-            lease.mastership,
+            lease.leadership,
             head,
             self.state,
             identity,
@@ -449,7 +449,7 @@ class Replica:
             await journal.close()
             return
         self._journal = journal
-        _log.info("acquired mastership", extra={"fencing_token": journal.fencing_token})
+        _log.info("acquired leadership", extra={"fencing_token": journal.fencing_token})
         if blocked in PAUSE_REASONS:
             _log.info("writes paused for a move", extra={"reason": blocked})
         elif blocked:
@@ -459,7 +459,7 @@ class Replica:
             )
         tasks: list[asyncio.Future[Any]] = [
             asyncio.create_task(run_with_retries(task, journal))
-            for task, needs_key in self._master_tasks.items()
+            for task, needs_key in self._leader_tasks.items()
             if not (needs_key and blocked)
         ]
         lost = asyncio.create_task(lease.lost())
@@ -473,16 +473,16 @@ class Replica:
                 for task in tasks:
                     if task.done():
                         task.result()
-                        raise RuntimeError("a master task exited unexpectedly")
+                        raise RuntimeError("a leader task exited unexpectedly")
         finally:
-            # A replica that is stopped gives its mastership up.
+            # A replica that is stopped gives its leadership up.
             level = logging.WARNING if lost.done() or journal.failed.done() else logging.INFO
             self._journal = self._lease = None
             try:
                 await journal.close()
             finally:  # A replica that is stopped can be cancelled again meanwhile.
                 await cancel_and_wait(*tasks, lost, changed)
-            _log.log(level, "mastership ended")
+            _log.log(level, "leadership ended")
 
     async def _known_head(self) -> Head:
         """Returns the head of the log as far as this replica has read it."""

@@ -1,6 +1,6 @@
 """Work for which no client waits with a deadline. It waits while the log is slow or unavailable.
 
-This includes the commits of reports, deliveries and transitions, the tasks of a master, and the repair of its log.
+This includes the commits of reports, deliveries and transitions, the tasks of a leader, and the repair of its log.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from souverix.internal.v1 import event_pb2
 
 T = TypeVar("T")
 
-MasterTask = Callable[[Journal], Awaitable[None]]
+LeaderTask = Callable[[Journal], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
@@ -56,8 +56,8 @@ REAPPEND_BATCH_COMMITS = 256
 async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
     """Returns the result of `decide` once its drafts are durable. Tries again for as long as the log is unavailable.
 
-    `decide` may run several times; its exceptions are raised here. When the mastership ends, this function waits to be
-    cancelled, because its caller runs as part of that mastership.
+    `decide` may run several times; its exceptions are raised here. When the leadership ends, this function waits to be
+    cancelled, because its caller runs as part of that leadership.
     """
     while True:
         try:
@@ -78,22 +78,22 @@ async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
         await asyncio.sleep(NO_ROOM_RETRY_S)
 
 
-async def run_with_retries(task: MasterTask, journal: Journal) -> None:
-    """Runs a master task. If the log is unavailable, starts it again: it finds its remaining work in the log."""
+async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
+    """Runs a leader task. If the log is unavailable, starts it again: it finds its remaining work in the log."""
     while True:
         try:
             await task(journal)
             return
         except LogUnavailable as error:
-            _log.warning("master task paused: event log unavailable", extra={"error": str(error)})
+            _log.warning("leader task paused: event log unavailable", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
 
 
 async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
     """Appends those events again that only this log held before it was repaired (see `federation.writes.repair`).
 
-    Nothing else may be written to the journal before. Returns False if the mastership was lost meanwhile; the next
-    master then continues.
+    Nothing else may be written to the journal before. Returns False if the leadership was lost meanwhile; the next
+    leader then continues.
     """
     while offsets := state.reappending.next(REAPPEND_BATCH_COMMITS):
         try:

@@ -140,7 +140,7 @@ class _Decision(NamedTuple):
 
 
 class Writer:
-    """Executes writes on the master replica."""
+    """Executes writes on the leader replica."""
 
     def __init__(
         self,
@@ -220,7 +220,9 @@ class Writer:
         remaining_s = call.caller.remaining_s
         if remaining_s is not None:
             remaining_s = max(0.0, remaining_s - (time.monotonic() - began_s))
-        with self._telemetry.span("write.arrival", attributes={"souverix.master": master}):
+        with self._telemetry.span(
+            "write.arrival", attributes={"souverix.master_of_record": master}
+        ):
             return await self._arrivals.wait_for_write(call.method, response, remaining_s)
 
     async def _forward(self, call: WriteCall, master: str) -> bytes:
@@ -229,7 +231,7 @@ class Writer:
         self._forwarded.sending(request, master)
         try:
             with self._telemetry.span(
-                "write.forward", kind="CLIENT", attributes={"souverix.master": master}
+                "write.forward", kind="CLIENT", attributes={"souverix.master_of_record": master}
             ):
                 return await self._forwarder.forward(
                     master, call.method, call.request.SerializeToString(), call.caller
@@ -313,7 +315,7 @@ class Writer:
                 f"request_id {call.request_id!r} was passed on to {master} before the link went down, and may have "
                 "been executed there; repeat it when the link is up, or use a new request_id for a new write",
                 domain=call.domain,
-                master=master,
+                master_of_record=master,
                 request_id=call.request_id,
             )
 

@@ -67,7 +67,7 @@ class ReadAudit:
     async def note(
         self, caller: Caller, request: Message, verb: str, domain: str, resource: str
     ) -> None:
-        """Audits a read, unless it is a repeat. Raises `JournalClosed` on a standby, which names the master."""
+        """Audits a read, unless it is a repeat. Raises `JournalClosed` on a standby, which names the leader."""
         read = (caller.principal, caller.issued_by, caller.justification, domain, resource)
         if time.monotonic() < self._until_s.get(read, 0.0):
             return

@@ -248,7 +248,7 @@ class RefusalAudit:
 
     async def note(self, method: str, caller: Caller, error: Refusal, request: Any = None) -> None:
         """Records a refusal and the resource that the request named. Never raises."""
-        if not self.replica.is_master or _is_preview(caller, error, request):
+        if not self.replica.is_leader or _is_preview(caller, error, request):
             return
         if not self._rate.take(time.monotonic()):
             self._suppressed += 1
@@ -444,7 +444,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 f"{method} is not served by this controller",
             )
         if isinstance(error, JournalClosed):
-            error.master_address = await self._audit.replica.master_hint.address()
+            error.leader_address = await self._audit.replica.leader_hint.address()
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if status_of(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)

@@ -52,15 +52,15 @@ T = TypeVar("T")
 Feature = Callable[["Host"], None]
 
 
-class RunsOnMaster(Protocol):
+class RunsOnLeader(Protocol):
     """A component that writes, such as a reconciler."""
 
     async def run(self, journal: Journal, /) -> None:
-        """Runs until cancelled, which is when the mastership ends."""
+        """Runs until cancelled, which is when the leadership ends."""
 
 
 class RunsAlways(Protocol):
-    """A component that runs on master and standby."""
+    """A component that runs on leader and standby."""
 
     async def run(self) -> None:
         """Runs until cancelled, which is when the replica stops."""
@@ -123,8 +123,8 @@ class Host:
         self.listeners.add_streams(
             relay_pb2_grpc.add_RelayLinkServiceServicer_to_server, self.relay_links
         )
-        self.run_on_master(self.node_links)
-        self.run_on_master(self.relay_links)
+        self.run_on_leader(self.node_links)
+        self.run_on_leader(self.relay_links)
 
         if isinstance(replica.log, ArchivedLog):
             self.run_always(Compaction(replica, replica.log, int(config.log.budget_mib * 1024**2)))
@@ -140,9 +140,9 @@ class Host:
         self.listeners.add(file.DESCRIPTOR, *parts, machines_only=machines_only)
         self._components.update((type(part), part) for part in parts)
 
-    def run_on_master(self, component: RunsOnMaster, *, needs_signing_key: bool = True) -> None:
-        """Runs a component during each mastership (see `Replica.run_on_master`)."""
-        self.replica.run_on_master(component.run, needs_signing_key=needs_signing_key)
+    def run_on_leader(self, component: RunsOnLeader, *, needs_signing_key: bool = True) -> None:
+        """Runs a component during each leadership (see `Replica.run_on_leader`)."""
+        self.replica.run_on_leader(component.run, needs_signing_key=needs_signing_key)
         self._components[type(component)] = component
 
     def run_always(self, component: RunsAlways) -> None:

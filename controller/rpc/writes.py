@@ -123,7 +123,7 @@ async def write_as_parent(
                 f"only the master-of-record of {parent} ({master}) may do this, and it cannot be reached now; retry "
                 f"when the link is up, or transfer {parent} first",
                 domain=parent,
-                master=master,
+                master_of_record=master,
             )
         decide(context)
 

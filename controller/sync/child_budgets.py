@@ -1,7 +1,7 @@
 """What the children of one replica may still send (`federation/sync/child_limits.py`).
 
 What they have used is written to a small file beside the log, so that a restart does not refill their limits. Each
-replica has its own file: after a fail-over, the new master counts from what it noted when it last was master.
+replica has its own file: after a fail-over, the new leader counts from what it noted when it last was leader.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps the link to the parent controller, as the sync strategy requires. It runs only on the master."""
+"""Keeps the link to the parent controller, as the sync strategy requires. It runs only on the leader."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Dialer:
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
-        self._master_since_s = 0.0
+        self._leader_since_s = 0.0
         self._strategy = strategy_of(replica)
         self._notice: RetirementNotice | None = None
         links.dial_now = self._dial_now.set
@@ -82,9 +82,9 @@ class Dialer:
             replica.credentials.on_change.append(self._renewed.set)
 
     async def run(self, journal: Journal) -> None:
-        """Keeps the link while this replica is master, until cancelled."""
+        """Keeps the link while this replica is leader, until cancelled."""
         await self._addresses.load()
-        self._master_since_s, self._strategy = time.monotonic(), strategy_of(self._replica)
+        self._leader_since_s, self._strategy = time.monotonic(), strategy_of(self._replica)
         with self._replica.changes.listen(self._follow_strategy):
             await self._keep_link(journal)
 
@@ -200,7 +200,7 @@ class Dialer:
                 peers={self._parent.controller: ""},
                 keep_open=strategy.keep_open,
                 sync_interval_ms=int(strategy.interval_s * 1000),
-                master_for_ms=int((time.monotonic() - self._master_since_s) * 1000),
+                leader_for_ms=int((time.monotonic() - self._leader_since_s) * 1000),
                 batch_events_of=lambda parent: strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),
@@ -313,14 +313,14 @@ async def _frames(
     call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
     hints: list[str],
 ) -> AsyncIterator[sync_pb2.Frame]:
-    """Yields the parent's frames. Adds to `hints` the master's address, if a goodbye names it."""
+    """Yields the parent's frames. Adds to `hints` the leader's address, if a goodbye names it."""
     try:
         while True:
             response = await call.read()
             if not isinstance(response, sync_pb2.ConnectResponse):
                 return
             if response.frame.HasField("goodbye"):
-                hints.append(response.frame.goodbye.master_address)
+                hints.append(response.frame.goodbye.leader_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
         if reason_of(error) != Reason.DOMAIN_RETIRED:

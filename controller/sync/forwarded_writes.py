@@ -112,7 +112,7 @@ class Forwards:
                 "TOO_LARGE",
                 f"the write is {controller}'s to make, and {len(request)} bytes are too many to pass on (at most "
                 f"{MAX_FORWARD_BYTES}); split it, or ask {controller} itself",
-                {"master": controller},
+                {"master_of_record": controller},
             )
         timeout_s = caller.remaining_s
         if timeout_s is None:
@@ -306,6 +306,6 @@ def _outcome_unknown(controller: str) -> ServiceError:
         grpc.StatusCode.UNAVAILABLE,
         "OUTCOME_UNKNOWN",
         f"the write was sent to {controller} and no answer came; repeat it with the same request_id",
-        {"master": controller},
+        {"master_of_record": controller},
         retry_after_ms=1000,
     )

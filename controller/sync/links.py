@@ -140,8 +140,8 @@ class Links:
         if self.schedules.ended(self._replica, driver):
             message = ""
             if period is not None:
-                # The visit was short, but the child has watched its own links since it became master.
-                watched_s = driver.session.peer_hello.master_for_ms / 1000
+                # The visit was short, but the child has watched its own links since it became leader.
+                watched_s = driver.session.peer_hello.leader_for_ms / 1000
                 period = period._replace(since_s=min(period.since_s, period.until_s - watched_s))
         if period is not None:
             self._in_sync_periods[peer] = with_latest(self._in_sync_periods.get(peer, ()), period)

@@ -38,7 +38,7 @@ class ParentAddresses:
         return [*self._configured, *self._learned]
 
     async def load(self) -> None:
-        """Reads what a master has learned, unless an operator has edited the configured addresses since."""
+        """Reads what a leader has learned, unless an operator has edited the configured addresses since."""
         if self._changed.is_set():
             return
         try:

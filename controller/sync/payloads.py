@@ -99,7 +99,7 @@ class PayloadsOfParent:
     async def addresses(self) -> list[str]:
         """Returns the open session's address first: if all children ask one replica, it fetches a payload only once."""
         session, addresses = self._links.parent, self._links.parent_addresses
-        if not self._replica.is_master:
+        if not self._replica.is_leader:
             await addresses.load()
         session_address = session.address if session is not None else ""
         return sorted(addresses.current, key=lambda address: address != session_address)

@@ -17,7 +17,7 @@ class Schedules:
     """The schedules of one replica's links."""
 
     def __init__(self) -> None:
-        #: By peer. The recorder of links adds what an earlier master knew.
+        #: By peer. The recorder of links adds what an earlier leader knew.
         self.next_syncs: dict[str, NextSync] = {}
         #: Set when a periodic sync is complete.
         self.synced = asyncio.Event()

@@ -82,8 +82,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         try:
             journal = self._replica.journal()
         except JournalClosed as error:
-            refusal = _goodbye(sync_pb2.GOODBYE_REASON_NOT_MASTER, str(error))
-            refusal.frame.goodbye.master_address = await self._replica.master_hint.address()
+            refusal = _goodbye(sync_pb2.GOODBYE_REASON_NOT_LEADER, str(error))
+            refusal.frame.goodbye.leader_address = await self._replica.leader_hint.address()
             yield refusal
             return
         if len(self._drivers) >= MAX_SESSIONS:
@@ -178,12 +178,12 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             self._links.ended(driver, message)
 
     async def run(self, journal: Journal) -> None:
-        """Ends all sessions with the mastership: their events can no longer be committed here."""
+        """Ends all sessions with the leadership: their events can no longer be committed here."""
         try:
             await asyncio.Event().wait()
         finally:
             self._end_sessions(
-                sync_pb2.GOODBYE_REASON_NOT_MASTER, "this replica is no longer the master"
+                sync_pb2.GOODBYE_REASON_NOT_LEADER, "this replica is no longer the leader"
             )
 
     async def stop(self) -> None:

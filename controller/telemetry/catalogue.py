@@ -163,11 +163,11 @@ RECEIVER_DELAY = Metric(
 CONFLICTS_OPEN = Metric(
     "souverix.conflicts.open", "gauge", "{conflict}", "Keys with an unresolved conflict"
 )
-MASTERSHIP = Metric(
-    "souverix.mastership.held", "gauge", "1", "1 if this replica is the master, otherwise 0"
+LEADERSHIP = Metric(
+    "souverix.leadership.held", "gauge", "1", "1 if this replica is the leader, otherwise 0"
 )
 FENCING_TOKEN = Metric(
-    "souverix.mastership.fencing_token", "gauge", "1", "Fencing token; 0 on a standby replica"
+    "souverix.leadership.fencing_token", "gauge", "1", "Fencing token; 0 on a standby replica"
 )
 LOOP_LAG = Metric(
     "souverix.event_loop.lag", "gauge", "s", "Longest event loop delay since the last reading"

@@ -10,7 +10,7 @@ x-container: &container
   security_opt: [no-new-privileges]
   tmpfs: [/tmp]
   restart: unless-stopped
-  # A controller hands over the mastership, and ends calls and sessions.
+  # A controller hands over the leadership, and ends calls and sessions.
   stop_grace_period: 20s
 
 x-ready: &ready

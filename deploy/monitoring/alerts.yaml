@@ -27,15 +27,15 @@ groups:
           summary: "A replica of a controller does not answer at {{ $labels.instance }}"
           description: "Look at its log, and at the other replicas: souverixctl federation status"
 
-      - alert: SouverixNoMaster
+      - alert: SouverixNoLeader
         expr: |
           sum by (souverix_controller) (
-            souverix_mastership_held * on (job, instance) group_left (souverix_controller) target_info
+            souverix_leadership_held * on (job, instance) group_left (souverix_controller) target_info
           ) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.souverix_controller }} has no master, and accepts no writes"
+          summary: "{{ $labels.souverix_controller }} has no leader, and accepts no writes"
           description: "Its replicas run, but none can be elected. Look at its etcd, and at the logs of the replicas."
 
       - alert: SouverixLogOutOfReach

@@ -12,9 +12,9 @@ tests:
         values: 1x30
       - series: 'up{job="souverix", instance="r2"}'
         values: 1x5 0x25
-      - series: 'souverix_mastership_held{job="souverix", instance="r1"}'
+      - series: 'souverix_leadership_held{job="souverix", instance="r1"}'
         values: 0x10 1x20
-      - series: 'souverix_mastership_held{job="souverix", instance="r2"}'
+      - series: 'souverix_leadership_held{job="souverix", instance="r2"}'
         values: 1x5 stale
       - series: 'souverix_node_count{instance="r1", souverix_domain="a1", souverix_connectivity_mode="live"}'
         values: 10x10 6x20
@@ -31,14 +31,14 @@ tests:
         exp_alerts: []
       # The standby has taken over only after some minutes.
       - eval_time: 10m
-        alertname: SouverixNoMaster
+        alertname: SouverixNoLeader
         exp_alerts:
           - exp_labels: {severity: critical, souverix_controller: c1}
             exp_annotations:
-              summary: c1 has no master, and accepts no writes
+              summary: c1 has no leader, and accepts no writes
               description: "Its replicas run, but none can be elected. Look at its etcd, and at the logs of the replicas."
       - eval_time: 20m
-        alertname: SouverixNoMaster
+        alertname: SouverixNoLeader
         exp_alerts: []
       - eval_time: 20m
         alertname: SouverixReplicaDown

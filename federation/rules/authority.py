@@ -4,7 +4,7 @@
 in.
 
 A domain's term is the path of terms from the root to the domain. Terms are compared lexicographically, and only within
-one domain. A record's `since` is the term in which the unbroken mastership of its master began. The master's events
+one domain. A record's `since` is the term in which the unbroken tenure of its master began. The master's events
 from then on rank at the current term. So a change of authority higher in the tree does not demote a domain whose master
 stayed the same. Under the strategy last-write-wins this holds for the events of other writers, too. Otherwise such a
 change would lift the master's value above a later one.
@@ -181,7 +181,7 @@ class AuthorityTable:
 
     def rank_term(self, domain: str, write: Write) -> Term:
         """Returns the term at which a write ranks: its own, or the current one if it was made during the present
-        mastership, by the master-of-record or, under the strategy last-write-wins, beside it. The write of a rival
+        tenure, by the master-of-record or, under the strategy last-write-wins, beside it. The write of a rival
         master is neither.
         """
         record = self.record_of(domain)
@@ -258,7 +258,7 @@ class AuthorityTable:
                 raise WrongState(
                     f"domain {domain} is being handed over to {record.next_master}; retry there",
                     domain=domain,
-                    master=record.next_master,
+                    master_of_record=record.next_master,
                 )
             return WriteDecision(Placement.LOCAL, master)
         if link_up:
@@ -270,7 +270,7 @@ class AuthorityTable:
                 f"domain {domain} is not in the subtree of {own_domain}, for which alone {controller} takes writes; "
                 f"ask {master}, its master-of-record, directly",
                 domain=domain,
-                master=master,
+                master_of_record=master,
             )
         # The caller checks the autonomy flags against what the write changes.
         if own_domain in self.records:
@@ -279,7 +279,7 @@ class AuthorityTable:
             f"{master} is master-of-record of domain {domain} and cannot be reached; {controller} has no autonomy "
             "to write in its place",
             domain=domain,
-            master=master,
+            master_of_record=master,
         )
 
 
@@ -295,7 +295,7 @@ def next_record(
     """Returns the record that moves a domain to another master.
 
     The current master must release the domain first, unless the transfer is forced. Until then, the record only begins
-    the transfer. A transfer to the current master cancels a pending transfer. Its unbroken mastership still begins
+    the transfer. A transfer to the current master cancels a pending transfer. Its unbroken tenure still begins
     where it did, and its term ends nevertheless.
     """
     record = authority_pb2.AuthorityRecord()

@@ -44,17 +44,18 @@ def reply_key(domain: str, move: DomainMove) -> Key[MoveReply]:
 
 
 def moves_in(state: State, domain: str) -> Iterator[DomainMove]:
-    """Yields the moves that stand in a domain. One counts only if its leader is above all its domains known here."""
+    """Yields the moves recorded in a domain. One counts only if its coordinator is above all its domains known here."""
     for subject in state.subjects_of(domain, COLLECTION):
         for write in state.siblings(Key(domain, subject, DOMAIN_MOVE)):
             move = write.body()
             named = (move.source, move.parent, move.successor)
             known = (each for each in named if state.authority.path_of(each) is not None)
             if (
-                (move.leader, subject) == (write.origin.controller, move_key(domain, move).subject)
+                (move.coordinator, subject)
+                == (write.origin.controller, move_key(domain, move).subject)
                 and domain in named
                 and move.phase in _PHASES
-                and all(reaches(state, move.leader, each) for each in known)
+                and all(reaches(state, move.coordinator, each) for each in known)
             ):
                 yield move
 
@@ -64,13 +65,13 @@ def known_moves(state: State) -> list[DomainMove]:
     domains = [domain for domain, kind in state.table.subjects if kind == COLLECTION]
     found = [move for domain in domains for move in moves_in(state, domain)]
     found.sort(key=lambda m: (m.order_id, m.domain == m.successor, m.domain == m.source))
-    return list({(move.leader, move.order_id): move for move in found}.values())
+    return list({(move.coordinator, move.order_id): move for move in found}.values())
 
 
 def is_binding(state: State, move: DomainMove) -> bool:
-    """Tells whether this controller leads a move, or one above it. A controller below can make one up."""
-    return move.leader == state.controller or any(
-        reaches(state, move.leader, own) for own in state.keys.domains_of(state.controller)
+    """Tells whether this controller coordinates a move, or one above it. A controller below can make one up."""
+    return move.coordinator == state.controller or any(
+        reaches(state, move.coordinator, own) for own in state.keys.domains_of(state.controller)
     )
 
 
@@ -89,7 +90,11 @@ def reserving(state: State, domain: str, parent: str, source: str = "") -> Domai
 def ended_move(state: State, source: str) -> DomainMove | None:
     """Returns the move by which this controller has retired a domain, or None."""
     for move in known_moves(state) if source in state.authority.retired else ():
-        if (move.leader, move.source, move.phase) == (state.controller, source, MOVE_PHASE_DONE):
+        if (move.coordinator, move.source, move.phase) == (
+            state.controller,
+            source,
+            MOVE_PHASE_DONE,
+        ):
             return move
     return None
 
@@ -143,7 +148,7 @@ def pause_reason(state: State, domain: str) -> str:
     for move in moves_in(state, domain):
         if move.successor == domain and not reply_to(state, move, domain).HasField("serves"):
             is_copied = move.phase in COPIED_PHASES
-            if not (is_copied and has_applied(state, ends_of(move.leader, move.ends))):
+            if not (is_copied and has_applied(state, ends_of(move.coordinator, move.ends))):
                 return MOVING_IN
     return ""
 

@@ -115,7 +115,7 @@ class State:
         #: Own events that only this log held, in streams that were truncated. They must be appended again.
         self.reappending = Reappending()
         self.dropped = DroppedEvents()
-        #: domain -> timestamp of the authority record with which the unbroken mastership of the current master began.
+        #: domain -> timestamp of the authority record with which the unbroken tenure of the current master began.
         self.term_start_stamps: dict[str, int] = {}
         #: True if a control fact took effect that blocked streams may have waited for.
         self._recheck = False
@@ -397,7 +397,7 @@ class State:
     def _note_superseded(self, key: Key, write: Write, applied: Applied) -> None:
         """Records a late write of a former master.
 
-        A write is late if it was made after the successor's mastership began. Earlier writes may arrive at any time.
+        A write is late if it was made after the successor's tenure began. Earlier writes may arrive at any time.
         """
         if write.unconfirmed or key.aspect == AUTHORITY:
             return

@@ -31,7 +31,7 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         backlog_events=settings.backlog_events,
         sync_interval_ms=settings.sync_interval_ms,
         holds_changes=settings.is_held is not None,
-        master_for_ms=settings.master_for_ms,
+        leader_for_ms=settings.leader_for_ms,
     )
 
 

@@ -72,7 +72,7 @@ _ENDS: Final[Mapping[Step, str]] = {
     Step.BROKEN: "the peer sent what the protocol forbids, and nothing it sends can be relied on",
     Step.SILENT: "the peer has timed out, and its connection occupies a slot",
     Step.DISMISSED: "the peer said goodbye",
-    Step.ENDED: "the driver ends it: shutdown, lost mastership, a newer session of the same peer",
+    Step.ENDED: "the driver ends it: shutdown, lost leadership, a newer session of the same peer",
 }
 
 TRANSITIONS: Final[Transitions[Phase, Step]] = {

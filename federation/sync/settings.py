@@ -46,7 +46,7 @@ class Settings:
     keep_open: bool = True
     #: As in `Hello`. Only the side that dials sets them.
     sync_interval_ms: int | None = None
-    master_for_ms: int = 0
+    leader_for_ms: int = 0
     #: Returns the most events in one run for a peer, by its id; 0: the default.
     batch_events_of: Callable[[str], int] = lambda peer: 0
     #: Tells whether new commits must wait now. None: they never wait for a schedule.

@@ -2,7 +2,7 @@
 
 Nodes move as `federation.writes.placement` says. Declarations are copied in the same way: each concurrent value with
 its timestamp and its principal. Controllers above the source may write there before they hear of the move. So the
-leader copies until they have confirmed its end. A late copy is concurrent with what its writer had not seen.
+coordinator copies until they have confirmed its end. A late copy is concurrent with what its writer had not seen.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ def _end_link(proposal: Proposal, move: DomainMove, subject: str) -> None:
     ended.since.FromMilliseconds(proposal.wall_ms)
     if closed := proposal.winner(reply_key(move.source, move)):
         ended.last_seen_time.FromMilliseconds(min(wall_ms_of(closed.stamp), proposal.wall_ms))
-    proposal.write(*key, ended, principal=f"controller:{move.leader}")
+    proposal.write(*key, ended, principal=f"controller:{move.coordinator}")
 
 
 def declarations_due(state: State, move: DomainMove) -> list[tuple[Key, Write]]:
@@ -153,7 +153,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             first = [
                 (each.context, each.dot)
                 for each in proposal.siblings(new_key)
-                if each.origin.controller == move.leader and not each.context
+                if each.origin.controller == move.coordinator and not each.context
                 and not each.event().HasField("moved_from")
             ]  # fmt: skip
             seen = join([*first, *(((), dot) for dot in seen)])

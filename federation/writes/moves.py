@@ -1,12 +1,12 @@
 """Moves a domain below another parent (docs/decisions/0125).
 
-A domain never changes its parent, because terms and certificates contain its path. So the *leader*, a controller above
-both parents, creates a *successor* of the *source*. The controller of the source becomes that of the successor.
+A domain never changes its parent, because terms and certificates contain its path. So the *coordinator*, a controller
+above both parents, creates a *successor* of the *source*. The controller of the source becomes that of the successor.
 
 Each step follows from committed facts. So any replica of any controller continues where another one stopped.
 
 The former parents may write in the source until they hear of its retirement. They are *open writers* until each has
-stated where its streams end. The leader copies nothing beyond, so they have no power over the successor.
+stated where its streams end. The coordinator copies nothing beyond, so they have no power over the successor.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Phase(enum.IntEnum):
 
 
 class Trigger(enum.Enum):
-    """What the leader has seen."""
+    """What the coordinator has seen."""
 
     PARENT_OFFERS = "the new parent has answered"
     SOURCE_CLOSED = "the source has stopped writing, and all its events are here"
@@ -90,13 +90,17 @@ START: Final = Mark(0, 0, 0, 0, closed=False)
 
 
 def led_moves(state: State) -> list[DomainMove]:
-    """Returns the moves that this controller leads."""
-    return [move for move in known_moves(state) if move.leader == state.controller]
+    """Returns the moves that this controller coordinates."""
+    return [move for move in known_moves(state) if move.coordinator == state.controller]
 
 
 def current(state: State, move: DomainMove) -> DomainMove:
     """Returns a move as it is committed now."""
-    same = (m for m in known_moves(state) if (m.leader, m.order_id) == (move.leader, move.order_id))
+    same = (
+        m
+        for m in known_moves(state)
+        if (m.coordinator, m.order_id) == (move.coordinator, move.order_id)
+    )
     return next(same, move)
 
 
@@ -113,7 +117,7 @@ def order(proposal: Proposal, move: DomainMove) -> None:
     """Completes and drafts a new move. Raises `NotFound` if one of its domains is not known here."""
     table = proposal.state.authority
     move.ancestor = common_ancestor(table, table.records[move.source].parent, move.parent)
-    move.leader, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
+    move.coordinator, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
     # Only the own ids count: a controller below could write the highest one.
     earlier = [each.order_id for each in led_moves(proposal.state)]
     move.order_id = max(proposal.wall_ms, max(earlier, default=0) + 1)
@@ -122,7 +126,7 @@ def order(proposal: Proposal, move: DomainMove) -> None:
 
 
 def trigger_due(state: State, move: DomainMove) -> Trigger | None:
-    """Returns what lets the leader take the next step of a move, or None. No node may be left to move."""
+    """Returns what lets the coordinator take the next step of a move, or None. No node may be left to move."""
     match move.phase:
         case _P.ORDERED if reply_to(state, move, move.parent).HasField("offer"):
             return _T.PARENT_OFFERS
@@ -154,7 +158,7 @@ def can_declare(state: State, move: DomainMove) -> bool:
 
 
 def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
-    """Drafts a step of the leader, and changes `move`. Raises `WrongState` if the table has no such transition."""
+    """Drafts a step of the coordinator, and changes `move`. Raises `WrongState` if the table has no such transition."""
     transition = TRANSITIONS.get((Phase(move.phase), trigger))
     if transition is None:
         raise WrongState(
@@ -182,7 +186,7 @@ def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
 
 
 def is_due(state: State, move: DomainMove) -> bool:
-    """Tells whether `lead` would draft something."""
+    """Tells whether `coordinate` would draft something."""
     return bool(
         trigger_due(state, move)
         or (Phase(move.phase) in COPYING_PHASES and declarations_due(state, move))
@@ -205,7 +209,7 @@ def _has_ended(state: State, move: DomainMove, writer: str) -> bool:
     retirement = retirement_of(state, domain)
     return (
         retirement is not None
-        and table.controllers_above(retirement.domain)[1:2] == (move.leader,)
+        and table.controllers_above(retirement.domain)[1:2] == (move.coordinator,)
         and is_settled(state, move.source)
     )
 
@@ -239,9 +243,9 @@ def _note_ends(state: State, move: DomainMove, writers: Collection[str]) -> None
         move.source_ends[stream_name(stream.origin, stream.lane)] = state.streams[stream].applied
 
 
-def lead(proposal: Proposal, move: DomainMove) -> DomainMove | None:
-    """Drafts what the leader has to do once no node is left to move: copies of declarations, or else the next step,
-    or else the end of open writers.
+def coordinate(proposal: Proposal, move: DomainMove) -> DomainMove | None:
+    """Drafts what the coordinator has to do once no node is left to move: copies of declarations, or else the next
+    step, or else the end of open writers.
 
     Returns the move after a step or an end, or None.
     """
@@ -308,12 +312,12 @@ def _own_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
 
 
 def _record(proposal: Proposal, move: DomainMove, *domains: str) -> None:
-    """Drafts a move in some of its domains. What another leader has written under the same key stays."""
+    """Drafts a move in some of its domains. What another coordinator has written under the same key stays."""
     for domain in domains:
         if domain == proposal.identity.domain:
-            continue  # The leader is the new parent itself, and reads the move in the source.
+            continue  # The coordinator is the new parent itself, and reads the move in the source.
         move.domain, key = domain, move_key(domain, move)
-        own = tuple(w for w in proposal.siblings(key) if w.origin.controller == move.leader)
+        own = tuple(w for w in proposal.siblings(key) if w.origin.controller == move.coordinator)
         proposal.write(*key, move, principal=move.principal, context=context_of(own))
 
 

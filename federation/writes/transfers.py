@@ -90,7 +90,7 @@ def transfer(
             if current.next_master
             else f"{to_controller} is master-of-record of {domain} already",
             domain=domain,
-            master=current.master_of_record,
+            master_of_record=current.master_of_record,
         )
     return next_record(
         current,

@@ -69,7 +69,7 @@ def format_option(formats: Collection[Format] = LIST_FORMATS) -> Callable[[Any],
 
 # The options that every verb accepts. Those with a value can also be set in the environment, as SOUVERIX_SERVER.
 _GLOBAL_OPTIONS = {
-    "--server HOST:PORT[,HOST:PORT]": "Controllers to ask, in order. If one does not answer or is not the master, the"
+    "--server HOST:PORT[,HOST:PORT]": "Controllers to ask, in order. If one does not answer or is not the leader, the"
     " next one is tried. Default: those of the default context.",
     "--context NAME": "Servers and credentials with this name (see `config`). They override the other environment"
     " variables, and the other options override them.",

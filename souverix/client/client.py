@@ -122,7 +122,7 @@ class AsyncClient:
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises Refused.
 
-        If an address does not answer or is not the master, the next one is tried. A write without a request id gets
+        If an address does not answer or is not the leader, the next one is tried. A write without a request id gets
         one, so that it is carried out at most once. If the method takes a stream of requests, give a function that
         returns them. It is called for each address that is tried, and there is no time limit.
         """
@@ -273,7 +273,7 @@ class AsyncClient:
                 if is_late and not is_unary:
                     break
                 left = (connection.route, refused.reason or refused.code.name)
-                hint = refused.metadata.get("master_address", "")
+                hint = refused.metadata.get("leader_address", "")
                 has_other = self._connections.leave(connection, hint)
                 # A write that timed out is repeated once. The controller answers the repeat with the first outcome.
                 if is_late and (timed_out or not request_id):

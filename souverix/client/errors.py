@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 ETAG_MISMATCH = "ETAG_MISMATCH"
-NOT_MASTER = "NOT_MASTER"
+NOT_LEADER = "NOT_LEADER"
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 POLICIES_NOT_CURRENT = "POLICIES_NOT_CURRENT"
 TUNNEL_FAILED = "TUNNEL_FAILED"
@@ -121,7 +121,7 @@ class Refused(ClientError):
         """True if another replica may answer."""
         if self.reason in (POLICIES_NOT_CURRENT, TUNNEL_FAILED):
             return False
-        return self.code is grpc.StatusCode.UNAVAILABLE or self.reason == NOT_MASTER
+        return self.code is grpc.StatusCode.UNAVAILABLE or self.reason == NOT_LEADER
 
     @property
     def outcome_unknown(self) -> bool:

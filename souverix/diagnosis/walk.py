@@ -35,7 +35,7 @@ class AddressTest:
         self._name = Finding(Step.NAME, Outcome.OK, "an IP address needs no name server")
         self._unusable_proxy: list[Finding] = []
         routes = [*self._direct_routes(address, timeout_s), *self._proxied(address, environment)]
-        # A master must prove the name of the address at which a standby has named it.
+        # A leader must prove the name of the address at which a standby has named it.
         tests = [
             RouteTest(destination, replace(each, address=hinted_by or address), timeout_s)
             for each in routes
@@ -102,7 +102,7 @@ class AddressTest:
 def walk(
     destination: Destination, environment: Mapping[str, str], timeout_s: float
 ) -> list[Finding]:
-    """Tests all addresses. If one leads to the master, the failures of the others are only warnings.
+    """Tests all addresses. If one leads to the leader, the failures of the others are only warnings.
 
     `environment` names the proxy. `timeout_s` limits each step.
     """
@@ -112,16 +112,16 @@ def walk(
 
     with ThreadPoolExecutor(MAX_TARGETS) as pool:
         addresses = list(pool.map(test, destination.addresses))
-    if len(addresses) == 1 and not _reaches_master(addresses):
+    if len(addresses) == 1 and not _reaches_leader(addresses):
         addresses += [test(*hint) for hint in _hints(addresses[0], destination)[:1]]
-    if _reaches_master(addresses):
+    if _reaches_leader(addresses):
         return as_warnings(finding for each in addresses for finding in each.findings())
     # What has come furthest is nearest to working.
     addresses.sort(key=lambda each: max(map(_progress, each.tests), default=()), reverse=True)
     findings = [finding for each in addresses for finding in each.findings()]
     if all(each.outcome is not Outcome.FAILED for each in findings):
         cure = (
-            f"add the master's address to {destination.setting}; if no replica is the master, run doctor on their "
+            f"add the leader's address to {destination.setting}; if no replica is the leader, run doctor on their "
             "hosts"
         )
         message = "only standbys answer"
@@ -142,32 +142,32 @@ def link_role(answer: Answer, cure: str) -> Finding:
     if answer.link.refusal:
         return Finding(Step.ROLE, Outcome.FAILED, answer.link.refusal, cure)
     if answer.HasField("standby"):
-        master = answer.standby.master_address or "not known there"
-        return Finding(Step.ROLE, Outcome.UNTESTED, f"this is a standby; the master is {master}")
+        leader = answer.standby.leader_address or "not known there"
+        return Finding(Step.ROLE, Outcome.UNTESTED, f"this is a standby; the leader is {leader}")
     if not answer.HasField("link"):
         return Finding(Step.ROLE, Outcome.UNTESTED, "a relay does not tell")
-    return Finding(Step.ROLE, Outcome.OK, "the master would accept the link")
+    return Finding(Step.ROLE, Outcome.OK, "the leader would accept the link")
 
 
 def _progress(test: RouteTest) -> tuple[int, ...]:
-    """Orders the routes: those to the master first. A refusal of the caller says more than a standby does."""
+    """Orders the routes: those to the leader first. A refusal of the caller says more than a standby does."""
     if test.has_passed:
         is_standby = test.answer is not None and test.answer.HasField("standby")
         return (not is_standby, _ORDER.index(Step.TLS), not test.route.proxy)
     return (False, _ORDER.index(test.findings[-1].step), not test.route.proxy)
 
 
-def _reaches_master(addresses: Sequence[AddressTest]) -> bool:
+def _reaches_leader(addresses: Sequence[AddressTest]) -> bool:
     return any(_progress(test)[0] for each in addresses for test in each.tests)
 
 
 def _hints(address: AddressTest, destination: Destination) -> list[tuple[str, str]]:
-    """Returns the addresses that standbys name as the master's, each with the address of the standby."""
+    """Returns the addresses that standbys name as the leader's, each with the address of the standby."""
     return [
         (hint, test.route.address)
         for test in address.tests
         if test.answer is not None
-        and (hint := test.answer.standby.master_address)
+        and (hint := test.answer.standby.leader_address)
         and is_usable_hint(hint, test.route, destination.tls is not None)
     ]
 

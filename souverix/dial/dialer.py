@@ -109,7 +109,7 @@ class Dialer:
         self._is_blocking = is_blocking
         self._environment = environment
         self._history = History()
-        #: Attempts that were overtaken. If the winner is a standby, one of them may be with an overloaded master, which
+        #: Attempts that were overtaken. If the winner is a standby, one of them may be with an overloaded leader, which
         #: has to begin again for each new attempt.
         self._overtaken: dict[Route, _Running] = {}
         self._lookups: dict[str, Future[list[str]]] = {}
@@ -167,7 +167,7 @@ class Dialer:
         return route, attempt.certificate.result()
 
     def refused(self, route: Route, hint: str = "") -> bool:
-        """Notes that a listener does not serve the caller. `hint` is the master's address, if the listener named one.
+        """Notes that a listener does not serve the caller. `hint` is the leader's address, if the listener named one.
 
         Returns whether another route is left in this round, so that the caller should connect again without a pause.
         """

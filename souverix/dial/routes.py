@@ -65,9 +65,9 @@ def routes_to(address: str, targets: Sequence[str], is_hinted: bool = False) -> 
 
 
 def is_usable_hint(hint: str, giver: Route, uses_tls: bool) -> bool:
-    """Tells whether the address that a standby names as the master's may be dialled.
+    """Tells whether the address that a standby names as the leader's may be dialled.
 
-    It may be anything, so only TLS makes it safe. A master that listens on loopback can be reached only from its own
+    It may be anything, so only TLS makes it safe. A leader that listens on loopback can be reached only from its own
     machine, and one that listens on all interfaces does not say where it is.
     """
     parts = _HINT.fullmatch(hint)
@@ -94,7 +94,7 @@ class History:
     def __init__(self) -> None:
         #: How long the last handshake took, in seconds. 0 before the first.
         self.handshake_s = 0.0
-        #: The address that a standby has named as the master's, and the configured address of that standby.
+        #: The address that a standby has named as the leader's, and the configured address of that standby.
         self.hint: tuple[str, str] | None = None
         self._ways: dict[str, str] = {}
         self._counter = itertools.count(1)
@@ -125,9 +125,9 @@ class History:
         hinted = {route.target for route in routes if route.is_hinted}
 
         def rank(route: Route) -> tuple[int, ...]:
-            is_master = route.target in hinted and not route.is_hinted
+            is_leader = route.target in hinted and not route.is_hinted
             return (
-                not (is_master and not self._is_detour(route)),
+                not (is_leader and not self._is_detour(route)),
                 0 if route.is_hinted else self._refusals.get(route.address, 0),
                 route.is_hinted,
                 self._failures.get(route.address, 0),
@@ -162,7 +162,7 @@ class History:
         self._note(self._failures, route)
 
     def ended(self, route: Route) -> None:
-        """Notes the end of a connection that was served. The others come first next time: it may be a former master."""
+        """Notes the end of a connection that was served. The others come first next time: it may be a former leader."""
         self.hint = None
         self._note(self._refusals, route)
 
@@ -216,7 +216,7 @@ class Race:
         """Returns the route to start now, or None. `running` tells when each running attempt has started.
 
         Routes that have had their turn are repeated for as long as another attempt hangs: a standby may become the
-        master meanwhile. The race is lost if nothing runs and nothing is to start.
+        leader meanwhile. The race is lost if nothing runs and nothing is to start.
         """
         ordered = self._history.ordered(routes)
         if self._next_s is None:

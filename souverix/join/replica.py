@@ -13,10 +13,10 @@ from souverix.join.listener import CALL_TIMEOUT_S, VerifiedController, ask_issue
 from souverix.join.token import Token
 
 
-async def ask_master(
+async def ask_leader(
     token: Token, request: join_pb2.JoinReplicaRequest, answer: BinaryIO, wait_s: float
 ) -> None:
-    """Writes the answer of the master to a file. Raises `JoinRefused`, `JoinUnavailable`, `OSError`."""
+    """Writes the answer of the leader to a file. Raises `JoinRefused`, `JoinUnavailable`, `OSError`."""
 
     async def ask(verified: VerifiedController, stub: Any) -> None:
         answer.seek(0)

@@ -198,7 +198,7 @@ for command in (join, enroll, recover):
 def run(config: Path | None, log_level: str, **options: Any) -> None:
     """Be the agent of this host until SIGTERM or SIGINT.
 
-    Starts whether or not a controller answers. Of several addresses the one that answers as master is kept.
+    Starts whether or not a controller answers. Of several addresses the one that answers as leader is kept.
     """
     set_up_logs(log_level)
     asyncio.run(run_node(load_settings(config, options, *AGENT_REQUIRES), config))

@@ -16,7 +16,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import Segment
 from controller.eventlog.errors import Fenced, LogCorrupt
-from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, MastershipLease, hash_after
+from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, LeadershipLease, hash_after
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.contract.log_steps import (
@@ -47,16 +47,16 @@ async def archive_all(log: ArchivedLog) -> list[Segment]:
     return made
 
 
-async def filled(log: ArchivedLog) -> tuple[MastershipLease, Head]:
+async def filled(log: ArchivedLog) -> tuple[LeadershipLease, Head]:
     lease = await log.campaign("a", TTL_S)
-    head = await append_all(log, lease.mastership, await log.head(), COMMITS)
+    head = await append_all(log, lease.leadership, await log.head(), COMMITS)
     return lease, head
 
 
-async def trim_to(log: ArchivedLog, lease: MastershipLease, offset: int) -> None:
+async def trim_to(log: ArchivedLog, lease: LeadershipLease, offset: int) -> None:
     for held in log.in_both():
         if held.end <= offset:
-            await log.trim(lease.mastership, held)
+            await log.trim(lease.leadership, held)
 
 
 async def assert_whole(log: ArchivedLog, commits: list[CommitAt] = NUMBERED) -> None:
@@ -102,7 +102,7 @@ class ArchiveContract:
             await trim_to(log, lease, offset)
             assert log.start == offset
             await assert_whole(log)
-        await log.append(lease.mastership, await log.head(), b"on")
+        await log.append(lease.leadership, await log.head(), b"on")
         await assert_whole(log, [*NUMBERED, (25, b"on")])
 
     async def test_whatever_step_was_the_last_the_next_life_reads_everything(
@@ -115,7 +115,7 @@ class ArchiveContract:
             if step == "archive" and await log.archive_next() is None:
                 break
             if step == "trim" and log.in_both():
-                await log.trim(lease.mastership, log.in_both()[0])
+                await log.trim(lease.leadership, log.in_both()[0])
             after = await opened(open_log, tmp_path)
             assert after.start == log.start
             assert after.archived_to == log.archived_to
@@ -136,15 +136,15 @@ class ArchiveContract:
 
         after = await opened(open_log, tmp_path)
         with pytest.raises(LogCorrupt, match="copy it from"):
-            await after.trim(lease.mastership, after.in_both()[0])
+            await after.trim(lease.leadership, after.in_both()[0])
         await assert_whole(after)
         file.unlink()
         again = await opened(open_log, tmp_path)
         assert (await again.archive_next()) == first
-        await again.trim(lease.mastership, first)
+        await again.trim(lease.leadership, first)
         await assert_whole(again)
 
-    async def test_a_fenced_master_moves_nothing(self, open_log: OpenLog, tmp_path: Path) -> None:
+    async def test_a_fenced_leader_moves_nothing(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         await archive_all(log)
@@ -152,20 +152,20 @@ class ArchiveContract:
         successor = await opened(open_log, tmp_path)
         await successor.campaign("b", TTL_S)
         with pytest.raises(Fenced):
-            await log.trim(lease.mastership, log.in_both()[0])
+            await log.trim(lease.leadership, log.in_both()[0])
         assert (await opened(open_log, tmp_path)).start == 0
         await assert_whole(log)
 
     async def test_replicas_with_archives_of_their_own_read_the_same(
         self, open_log: OpenLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        master, standby = [await opened(open_log, tmp_path / name) for name in ("r1", "r2")]
-        lease, _ = await filled(master)
-        await archive_all(master)
+        leader, standby = [await opened(open_log, tmp_path / name) for name in ("r1", "r2")]
+        lease, _ = await filled(leader)
+        await archive_all(leader)
         # The standby's segments end elsewhere: it was down for a while, or is of another release.
         monkeypatch.setattr(archived_log, "SEGMENT_COMMITS", 5)
         await archive_all(standby)
-        await trim_to(master, lease, 12)
+        await trim_to(leader, lease, 12)
         await assert_whole(standby)
         assert [s.first for s in standby.in_both()] == [10, 15, 20]
         await lease.release()
@@ -173,17 +173,17 @@ class ArchiveContract:
         await trim_to(standby, next_lease, 25)
         assert standby.start == 25
         await assert_whole(standby)
-        # The master of before has commit 24 neither in the store nor in its archive.
+        # The leader of before has commit 24 neither in the store nor in its archive.
         with pytest.raises(LogCorrupt, match="does not hold commit 24"):
-            await read_all(master, MAX_COMMIT_BYTES)
+            await read_all(leader, MAX_COMMIT_BYTES)
 
     async def test_a_replica_without_the_archive_says_what_to_do_and_goes_on_when_it_was_done(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
-        master = await opened(open_log, tmp_path / "r1")
-        lease, _ = await filled(master)
-        await archive_all(master)
-        await trim_to(master, lease, 16)
+        leader = await opened(open_log, tmp_path / "r1")
+        lease, _ = await filled(leader)
+        await archive_all(leader)
+        await trim_to(leader, lease, 16)
         late = await opened(open_log, tmp_path / "r2")
         assert await late.read(16, MAX_COMMIT_BYTES) == NUMBERED[16:]
         with pytest.raises(LogCorrupt, match=r"copy the missing \*.segment files"):
@@ -206,7 +206,7 @@ class ArchiveContract:
             now = ArchivedLog(store, ArchiveDirectory(tmp_path / "now"))
             await now.open(NONCE)
             lease = await now.campaign("b", TTL_S)
-            await append_all(now, lease.mastership, await now.head(), [c for _, c in others])
+            await append_all(now, lease.leadership, await now.head(), [c for _, c in others])
             again = ArchivedLog(same_store, now.directory)
             await again.open(NONCE)
             assert again.archived_to == 8
@@ -233,7 +233,7 @@ class ArchiveContract:
         log = await opened(open_log, tmp_path)
         lease = await log.campaign("a", TTL_S)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(9)]
-        await append_all(log, lease.mastership, await log.head(), large)
+        await append_all(log, lease.leadership, await log.head(), large)
         made = await archive_all(log)
         assert all(s.commit_bytes <= segment.SEGMENT_BYTES + MAX_COMMIT_BYTES for s in made)
         await trim_to(log, lease, 8)

@@ -12,7 +12,7 @@ from controller.eventlog.port import (
     EMPTY_HASH,
     MAX_COMMIT_BYTES,
     Head,
-    Mastership,
+    Leadership,
     hash_after,
 )
 from controller.eventlog.witness import Continuity, Witness, check_continuity
@@ -44,7 +44,7 @@ class LogContract:
     async def test_opening_again_finds_the_log_as_it_was_left(self, open_log: OpenLog) -> None:
         first = await open_log()
         lease = await first.campaign("a", TTL_S)
-        head = await append_all(first, lease.mastership, await first.head(), [b"one", b"two"])
+        head = await append_all(first, lease.leadership, await first.head(), [b"one", b"two"])
         identity = first.identity
         await lease.release()
         await first.close()
@@ -61,7 +61,7 @@ class LogContract:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [f"commit {number}".encode() for number in range(5)]
-        head = await append_all(log, lease.mastership, await log.head(), commits)
+        head = await append_all(log, lease.leadership, await log.head(), commits)
 
         expected = bytes(32)
         for offset, commit in enumerate(commits):
@@ -77,43 +77,43 @@ class LogContract:
         with pytest.raises(IndexError):
             await log.hash_before(1)
 
-    async def test_an_old_master_is_fenced_whatever_it_believes(self, open_log: OpenLog) -> None:
+    async def test_an_old_leader_is_fenced_whatever_it_believes(self, open_log: OpenLog) -> None:
         paused, successor = await open_log(), await open_log()
         old = await paused.campaign("old", TTL_S)
-        head = await paused.append(old.mastership, await paused.head(), b"by the old master")
+        head = await paused.append(old.leadership, await paused.head(), b"by the old leader")
         await old.release()
         new = await successor.campaign("new", TTL_S)
-        assert new.mastership.token > old.mastership.token
+        assert new.leadership.token > old.leadership.token
 
         with pytest.raises(Fenced):
-            await paused.append(old.mastership, head, b"too late")
-        head = await successor.append(new.mastership, head, b"by the new master")
+            await paused.append(old.leadership, head, b"too late")
+        head = await successor.append(new.leadership, head, b"by the new leader")
         with pytest.raises(Fenced):
-            await paused.append(old.mastership, head, b"far too late")
+            await paused.append(old.leadership, head, b"far too late")
         assert [commit for _, commit in await read_all(successor, MAX_COMMIT_BYTES)] == [
-            b"by the old master",
-            b"by the new master",
+            b"by the old leader",
+            b"by the new leader",
         ]
 
-    async def test_no_append_without_any_master(self, open_log: OpenLog) -> None:
+    async def test_no_append_without_any_leader(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
-        token = lease.mastership.token
+        token = lease.leadership.token
         with pytest.raises(Fenced):
-            await log.append(Mastership(token + 1), await log.head(), b"from nowhere")
+            await log.append(Leadership(token + 1), await log.head(), b"from nowhere")
         assert (await log.head()).next_offset == 0
 
     async def test_an_append_at_another_head_is_refused(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await log.head()
-        head = await log.append(lease.mastership, empty, b"one")
+        head = await log.append(lease.leadership, empty, b"one")
 
         with pytest.raises(HeadMoved):
-            await log.append(lease.mastership, empty, b"another one")
+            await log.append(lease.leadership, empty, b"another one")
         forked = Head(head.next_offset, hash_after(empty.hash, b"another one"), head.nonce)
         with pytest.raises(HeadMoved):
-            await log.append(lease.mastership, forked, b"two")
+            await log.append(lease.leadership, forked, b"two")
         assert await log.head() == head
 
     async def test_appending_the_identical_commit_again_is_told_of_the_one_that_stands(
@@ -123,10 +123,10 @@ class LogContract:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await log.head()
-        head = await log.append(lease.mastership, empty, b"one")
-        await log.append(lease.mastership, head, b"two")
+        head = await log.append(lease.leadership, empty, b"one")
+        await log.append(lease.leadership, head, b"two")
 
-        assert await log.append(lease.mastership, empty, b"one") == head
+        assert await log.append(lease.leadership, empty, b"one") == head
         assert await read_all(log, MAX_COMMIT_BYTES) == [(0, b"one"), (1, b"two")]
 
     async def test_the_largest_commit_fits_and_a_larger_one_is_refused(
@@ -135,9 +135,9 @@ class LogContract:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         largest = bytes(MAX_COMMIT_BYTES)
-        head = await log.append(lease.mastership, await log.head(), largest)
+        head = await log.append(lease.leadership, await log.head(), largest)
         with pytest.raises(CommitTooLarge, match="split it"):
-            await log.append(lease.mastership, head, largest + b"!")
+            await log.append(lease.leadership, head, largest + b"!")
         assert await log.read(0, MAX_COMMIT_BYTES) == [(0, largest)]
         assert await log.head() == head
 
@@ -147,7 +147,7 @@ class LogContract:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [bytes([number]) * 1000 for number in range(40)]
-        await append_all(log, lease.mastership, await log.head(), commits)
+        await append_all(log, lease.leadership, await log.head(), commits)
 
         page = await log.read(3, 10_000)
         assert 1 <= len(page) <= 10
@@ -161,7 +161,7 @@ class LogContract:
         lease = await log.campaign("a", TTL_S)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(20)]
         commits = [b"small"] * 40 + large + [b"small"] * 5
-        await append_all(log, lease.mastership, await log.head(), commits)
+        await append_all(log, lease.leadership, await log.head(), commits)
         async with asyncio.timeout(PATIENCE_S):
             assert await follow_until(log, 0, len(commits)) == list(enumerate(commits))
 
@@ -171,25 +171,25 @@ class LogContract:
         log, standby = await open_log(), await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [f"commit {number}".encode() for number in range(120)]
-        head = await append_all(log, lease.mastership, await log.head(), commits[:60])
+        head = await append_all(log, lease.leadership, await log.head(), commits[:60])
 
         async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as group:
             from_start = group.create_task(follow_until(standby, 0, 120))
             from_middle = group.create_task(follow_until(standby, 59, 120))
             same_log = group.create_task(follow_until(log, 30, 120))
             for commit in commits[60:]:
-                head = await log.append(lease.mastership, head, commit)
+                head = await log.append(lease.leadership, head, commit)
 
         numbered = list(enumerate(commits))
         assert from_start.result() == numbered
         assert from_middle.result() == numbered[59:]
         assert same_log.result() == numbered[30:]
 
-    async def test_the_mastership_passes_on_when_it_is_released(self, open_log: OpenLog) -> None:
+    async def test_the_leadership_passes_on_when_it_is_released(self, open_log: OpenLog) -> None:
         first, second = await open_log(), await open_log()
-        assert await first.current_master() is None
+        assert await first.current_leader() is None
         lease = await first.campaign("replica-1@127.0.0.1:1", TTL_S)
-        assert await second.current_master() == "replica-1@127.0.0.1:1"
+        assert await second.current_leader() == "replica-1@127.0.0.1:1"
 
         waiting = asyncio.create_task(second.campaign("replica-2@127.0.0.1:2", TTL_S))
         done, _ = await asyncio.wait({waiting}, timeout=0.3)
@@ -200,8 +200,8 @@ class LogContract:
             await lease.lost()
         assert not lease.valid
         assert successor.valid
-        assert successor.mastership.token > lease.mastership.token
-        assert await first.current_master() == "replica-2@127.0.0.1:2"
+        assert successor.leadership.token > lease.leadership.token
+        assert await first.current_leader() == "replica-2@127.0.0.1:2"
 
     async def test_a_cancelled_campaign_leaves_nothing_behind(self, open_log: OpenLog) -> None:
         first, second = await open_log(), await open_log()
@@ -211,7 +211,7 @@ class LogContract:
         waiting.cancel()
         await asyncio.wait({waiting})
         await lease.release()
-        assert await first.current_master() is None
+        assert await first.current_leader() is None
 
     async def test_a_lease_is_kept_alive_beyond_its_time_to_live(self, open_log: OpenLog) -> None:
         log = await open_log()
@@ -220,16 +220,16 @@ class LogContract:
         done, _ = await asyncio.wait({losing}, timeout=TTL_S + 1)
         assert not done
         assert lease.valid
-        await log.append(lease.mastership, await log.head(), b"still master")
+        await log.append(lease.leadership, await log.head(), b"still leader")
         losing.cancel()
 
     async def test_continuity_holds_for_the_log_that_was_seen(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
-        seen = await append_all(log, lease.mastership, await log.head(), [b"one", b"two"])
+        seen = await append_all(log, lease.leadership, await log.head(), [b"one", b"two"])
         witness = Witness(log.identity, seen)
         assert await check_continuity(witness, log) is Continuity.SAME
-        await log.append(lease.mastership, seen, b"three")
+        await log.append(lease.leadership, seen, b"three")
         assert await check_continuity(witness, log) is Continuity.SAME
 
     async def test_continuity_is_refused_to_a_log_set_back_or_exchanged(
@@ -237,8 +237,8 @@ class LogContract:
     ) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
-        one = await log.append(lease.mastership, await log.head(), b"one")
-        await log.append(lease.mastership, one, b"two")
+        one = await log.append(lease.leadership, await log.head(), b"one")
+        await log.append(lease.leadership, one, b"two")
 
         ahead = Witness(log.identity, Head(9, bytes(32), NONCE))
         assert await check_continuity(ahead, log) is Continuity.REWOUND

@@ -8,8 +8,8 @@ from contextlib import aclosing
 from controller.eventlog.port import (
     CommitAt,
     Head,
+    Leadership,
     Log,
-    Mastership,
     StoredLog,
 )
 
@@ -23,9 +23,9 @@ OpenLog = Callable[[], Awaitable[StoredLog]]
 """Opens another log on the store, as another replica does."""
 
 
-async def append_all(log: Log, mastership: Mastership, head: Head, commits: list[bytes]) -> Head:
+async def append_all(log: Log, leadership: Leadership, head: Head, commits: list[bytes]) -> Head:
     for commit in commits:
-        head = await log.append(mastership, head, commit)
+        head = await log.append(leadership, head, commit)
     return head
 
 

@@ -1,4 +1,4 @@
-"""Small records that a master leaves to the next ones, run on each log adapter."""
+"""Small records that a leader leaves to the next ones, run on each log adapter."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ class RecordsContract:
         log, standby = await open_log(), await open_log()
         lease = await log.campaign("a", TTL_S)
         assert await standby.get_record("audit") == b""
-        await log.put_record(lease.mastership, "audit", b"10")
-        await log.put_record(lease.mastership, "webhook", b"\x00\xff")
-        await log.put_record(lease.mastership, "audit", b"11")
+        await log.put_record(lease.leadership, "audit", b"10")
+        await log.put_record(lease.leadership, "webhook", b"\x00\xff")
+        await log.put_record(lease.leadership, "audit", b"11")
         assert (await standby.get_record("audit"), await standby.get_record("webhook")) == (
             b"11",
             b"\x00\xff",
         )
 
-    async def test_a_former_master_replaces_no_record(self, open_log: OpenLog) -> None:
+    async def test_a_former_leader_replaces_no_record(self, open_log: OpenLog) -> None:
         log, successor = await open_log(), await open_log()
         former = await log.campaign("a", TTL_S)
         await former.release()
         lease = await successor.campaign("b", TTL_S)
-        await successor.put_record(lease.mastership, "audit", b"new")
+        await successor.put_record(lease.leadership, "audit", b"new")
         with pytest.raises(Fenced):
-            await log.put_record(former.mastership, "audit", b"old")
+            await log.put_record(former.leadership, "audit", b"old")
         assert await log.get_record("audit") == b"new"

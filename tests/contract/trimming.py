@@ -10,7 +10,7 @@ from contextlib import aclosing
 import pytest
 
 from controller.eventlog.errors import Fenced, HeadMoved, Trimmed
-from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Mastership, StoredLog
+from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Leadership, StoredLog
 from tests.contract.log_steps import (
     NONCE,
     PATIENCE_S,
@@ -30,10 +30,10 @@ async def place(log: StoredLog, offset: int) -> Head:
     return Head(offset, await log.hash_before(offset), NONCE)
 
 
-async def written(log: StoredLog) -> Mastership:
+async def written(log: StoredLog) -> Leadership:
     lease = await log.campaign("a", TTL_S)
-    await append_all(log, lease.mastership, await log.head(), COMMITS)
-    return lease.mastership
+    await append_all(log, lease.leadership, await log.head(), COMMITS)
+    return lease.leadership
 
 
 async def in_use(log: StoredLog) -> int:
@@ -64,10 +64,10 @@ class TrimmingContract:
         open_log: OpenLog,
     ) -> None:
         log = await open_log()
-        mastership = await written(log)
+        leadership = await written(log)
         start = await place(log, 4)
         head = await log.head()
-        await log.trim(mastership, await log.start(), start)
+        await log.trim(leadership, await log.start(), start)
 
         assert await log.start() == start
         assert await log.head() == head
@@ -86,15 +86,15 @@ class TrimmingContract:
 
     async def test_a_log_goes_on_after_all_of_it_was_trimmed(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
-        mastership = await written(log)
+        leadership = await written(log)
         head = await log.head()
-        await log.trim(mastership, await log.start(), head)
+        await log.trim(leadership, await log.start(), head)
 
         with pytest.raises(Trimmed):
             await standby.read(0, MAX_COMMIT_BYTES)
         assert await standby.read(10, MAX_COMMIT_BYTES) == []
         assert await standby.hash_before(10) == head.hash
-        await log.append(mastership, head, b"on")
+        await log.append(leadership, head, b"on")
         assert await standby.read(10, MAX_COMMIT_BYTES) == [(10, b"on")]
         reopened = await open_log()
         assert await reopened.start() == head
@@ -102,35 +102,35 @@ class TrimmingContract:
 
     async def test_a_follower_that_is_level_does_not_notice(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
-        mastership = await written(log)
+        leadership = await written(log)
         async with asyncio.timeout(PATIENCE_S), aclosing(standby.follow(8)) as tail:
             assert await anext(tail) == NUMBERED[8:]
             following = asyncio.ensure_future(anext(tail))
-            await log.trim(mastership, await log.start(), await log.head())
+            await log.trim(leadership, await log.start(), await log.head())
             await log.reclaim()
-            await log.append(mastership, await log.head(), b"on")
+            await log.append(leadership, await log.head(), b"on")
             assert await following == [(10, b"on")]
 
     async def test_trimming_again_is_told_of_the_start_that_stands(self, open_log: OpenLog) -> None:
         log = await open_log()
-        mastership = await written(log)
+        leadership = await written(log)
         first, start = await log.start(), await place(log, 4)
-        await log.trim(mastership, first, start)
-        await log.trim(mastership, first, start)
+        await log.trim(leadership, first, start)
+        await log.trim(leadership, first, start)
         assert await log.start() == start
         with pytest.raises(HeadMoved):
-            await log.trim(mastership, first, await place(log, 6))
-        await log.trim(mastership, start, await place(log, 6))
+            await log.trim(leadership, first, await place(log, 6))
+        await log.trim(leadership, start, await place(log, 6))
         assert await log.read(6, MAX_COMMIT_BYTES) == NUMBERED[6:]
 
-    async def test_only_the_master_trims(self, open_log: OpenLog) -> None:
+    async def test_only_the_leader_trims(self, open_log: OpenLog) -> None:
         paused, successor = await open_log(), await open_log()
         lease = await paused.campaign("old", TTL_S)
-        await append_all(paused, lease.mastership, await paused.head(), COMMITS)
+        await append_all(paused, lease.leadership, await paused.head(), COMMITS)
         await lease.release()
         await successor.campaign("new", TTL_S)
         with pytest.raises(Fenced):
-            await paused.trim(lease.mastership, await paused.start(), await place(paused, 4))
+            await paused.trim(lease.leadership, await paused.start(), await place(paused, 4))
         assert await successor.read(0, MAX_COMMIT_BYTES) == NUMBERED
 
     async def test_space_is_given_back_and_nothing_else_is_lost(self, open_log: OpenLog) -> None:
@@ -138,9 +138,9 @@ class TrimmingContract:
         lease = await log.campaign("a", TTL_S)
         empty = await in_use(log)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(8)]
-        await append_all(log, lease.mastership, await log.head(), [*large, b"small"])
+        await append_all(log, lease.leadership, await log.head(), [*large, b"small"])
         full = await until_in_use(log, lambda used: used >= empty + 8 * MAX_COMMIT_BYTES)
-        await log.trim(lease.mastership, await log.start(), await place(log, 8))
+        await log.trim(lease.leadership, await log.start(), await place(log, 8))
         await log.reclaim()
         await until_in_use(log, lambda used: used <= full - 7 * MAX_COMMIT_BYTES)
         assert await log.read(8, MAX_COMMIT_BYTES) == [(8, b"small")]
@@ -166,7 +166,7 @@ class TrimmingContract:
         with pytest.raises(Trimmed):
             await log.read(9, MAX_COMMIT_BYTES)
         lease = await log.campaign("a", TTL_S)
-        appended = await log.append(lease.mastership, head, b"on")
+        appended = await log.append(lease.leadership, head, b"on")
         assert await log.read(10, MAX_COMMIT_BYTES) == [(10, b"on")]
         # A log that exists is not changed.
         other = new_log()

@@ -143,7 +143,7 @@ def test_a_partitioned_zone_without_autonomy_rejects_writes_and_names_the_master
     status, info = rpc_status.from_call(rejection.value), error_details_pb2.ErrorInfo()
     assert status is not None
     status.details[0].Unpack(info)
-    assert info.metadata["master"] == root.id
+    assert info.metadata["master_of_record"] == root.id
     assert root.id in status.message
     assert policies(zone, "zone") == {"sip": "v1"}
 

@@ -76,4 +76,4 @@ def test_an_agent_redials_at_once_if_leadership_ends_during_its_handshake(
     fleet.advance(seconds=15)
 
     assert fleet.root.node_ids("mode = LIVE") == ["edge-1"]
-    assert "no longer the master" in node.log
+    assert "no longer the leader" in node.log

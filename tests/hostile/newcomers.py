@@ -263,7 +263,7 @@ async def _lives(alive: Any) -> Host:
     replica = host.replica
     with replica.changes.subscribe() as subscription:
         async with asyncio.timeout(TIMEOUT_S):
-            while not (replica.is_master and DOMAIN in replica.state.authority.records):
+            while not (replica.is_leader and DOMAIN in replica.state.authority.records):
                 await subscription.next(timeout_s=1.0)
     return host
 

@@ -63,7 +63,7 @@ def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalF
 
     # The zone's leader is killed right after it has acknowledged a write. The other replica takes the next one.
     create_policy("before")
-    leader = federation.wait_for_master(ZONE)
+    leader = federation.wait_for_leader(ZONE)
     federation.processes[f"{ZONE}/r{leader}"].kill()
     create_policy("after")
 

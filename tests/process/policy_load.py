@@ -9,12 +9,12 @@ import grpc
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 
-#: What a client meets while the log or the master changes, and answers by asking again.
+#: What a client meets while the log or the leader changes, and answers by asking again.
 RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class PolicyLoad:
-    """Writes policies one after another through whichever replica is master, repeating each with its request_id until
+    """Writes policies one after another through whichever replica is leader, repeating each with its request_id until
     it is acknowledged.
     """
 

@@ -1,5 +1,5 @@
 """The real agent of this host: its inventory at the top, its backlog across cuts, its ledger across kills, and what
-becomes of commands that meet an absent node, an expiry, a cancel or a change of master.
+becomes of commands that meet an absent node, an expiry, a cancel or a change of leader.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
         for domain, replica in ((TOP, 1), (ZONE, 1), (STRICT_ZONE, 1)):
             federation.start_controller(domain, replica)
         for domain in (TOP, ZONE, STRICT_ZONE):
-            federation.wait_for_master(domain)
+            federation.wait_for_leader(domain)
             federation.wait_for_authority(domain)
         with LinkProxy(federation.address(ZONE, 1)) as link:
             running = Fleet(federation, link, top)
@@ -414,7 +414,7 @@ def test_where_enrollment_is_not_open_only_known_nodes_are_welcome(fleet: Fleet)
     fleet.federation.processes["agent/host-2"].stop()
 
 
-def test_an_unconfirmed_at_most_once_command_is_indeterminate_after_a_change_of_master(
+def test_an_unconfirmed_at_most_once_command_is_indeterminate_after_a_change_of_leader(
     fleet: Fleet,
 ) -> None:
     fleet.federation.start_controller(ZONE, 2)
@@ -425,9 +425,9 @@ def test_an_unconfirmed_at_most_once_command_is_indeterminate_after_a_change_of_
     fleet.wait_for(command, State.DELIVERY_STATE_DISPATCHED)
     wait_until(lambda: fleet.federation.status(ZONE, 2), "the second replica stands by")
     fleet.federation.processes[f"{ZONE}/r1"].kill()
-    assert fleet.federation.wait_for_master(ZONE) == 2
+    assert fleet.federation.wait_for_leader(ZONE) == 2
     delivery = fleet.wait_for(command, State.DELIVERY_STATE_INDETERMINATE)
-    assert delivery.reason == "MASTER_CHANGED"
+    assert delivery.reason == "LEADER_CHANGED"
     fleet.signal_agent(signal.SIGCONT, "host-3")
     fleet.wait_for(fleet.issue("host-3"), State.DELIVERY_STATE_SUCCEEDED)
     delivery = fleet.delivery(command)

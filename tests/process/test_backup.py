@@ -51,7 +51,7 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
         [backup] = backups.iterdir()
         restore(federation, backup, "zone")
         federation.start_controller("zone")
-        federation.wait_for_master("zone")
+        federation.wait_for_leader("zone")
         with federation.clients("zone") as zone:
             assert set(all_policies(zone, "zone")) >= backed_up
             zone.create_policy("zone", "after-restore", "v1")

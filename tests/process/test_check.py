@@ -93,7 +93,7 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
     assert files_in(federation.directory) == before
 
     process = federation.start_controller(ROOT)
-    federation.wait_for_master(ROOT)
+    federation.wait_for_leader(ROOT)
     zone = federation.start_controller(ZONE)
     federation.wait_for_authority(ZONE)
     assert controller(federation).returncode == 0

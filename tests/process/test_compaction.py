@@ -30,7 +30,7 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
     # After the kill, the controller waits for its own earlier lease to expire.
     with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as running:
         running.start_controller(TOP)
-        running.wait_for_master(TOP)
+        running.wait_for_leader(TOP)
         yield running
 
 
@@ -70,7 +70,7 @@ def test_compacted_and_killed_controller_gives_everything_back(
         wait_until(lambda: storage(client).start_offset > POLICIES / 2, "a compacted log")
     federation.processes[f"{TOP}/r1"].kill()
     federation.start_controller(TOP)
-    federation.wait_for_master(TOP)
+    federation.wait_for_leader(TOP)
     with federation.clients(TOP) as client:
         assert_whole(client)
 

@@ -1,4 +1,4 @@
-"""Real programs at a site whose only way out is an HTTP proxy, and with a controller whose master changes."""
+"""Real programs at a site whose only way out is an HTTP proxy, and with a controller whose leader changes."""
 
 from __future__ import annotations
 
@@ -68,20 +68,20 @@ def test_every_program_goes_through_a_proxy(
     assert not [log for log in tmp_path.glob("*.log") if "site:secret" in log.read_text()]
 
 
-def test_programs_follow_a_standbys_hint_and_pass_a_frozen_master(tmp_path: Path) -> None:
+def test_programs_follow_a_standbys_hint_and_pass_a_frozen_leader(tmp_path: Path) -> None:
     with federation_in(tmp_path, "etcd", 2) as federation:
         federation.configure(ROOT, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
         federation.start_etcd(ROOT)
         frozen = federation.start_controller(ROOT, 1)
-        federation.wait_for_master(ROOT)
+        federation.wait_for_leader(ROOT)
         federation.start_controller(ROOT, 2)
-        master, standby = federation.addresses(ROOT)
+        leader, standby = federation.addresses(ROOT)
         wait_until(lambda: federation.status(ROOT, 2), "the standby")
 
         federation.parent_addresses[f"{ZONE}-control"] = [standby]
         federation.start_controller(ZONE)
         federation.start_agent(ROOT, "n1", server=standby)
-        wait_until(lambda: is_linked(ctl_at(federation, ROOT, master)), "links by the hint")
+        wait_until(lambda: is_linked(ctl_at(federation, ROOT, leader)), "links by the hint")
         ctl_at(federation, ROOT, standby)(
             "create", "policy", f"{ROOT}/p1", "--target-version", "2.0.0"
         )
@@ -91,6 +91,6 @@ def test_programs_follow_a_standbys_hint_and_pass_a_frozen_master(tmp_path: Path
         try:
             federation.start_agent(ROOT, "n2")
             both = ctl_at(federation, ROOT, federation.server(ROOT))
-            wait_until(lambda: "LIVE" in both.run("get", "node", "n2").out, "n2 at the new master")
+            wait_until(lambda: "LIVE" in both.run("get", "node", "n2").out, "n2 at the new leader")
         finally:
             frozen.kill()

@@ -49,12 +49,12 @@ async def test_it_comes_back_after_its_death_with_all_it_held(
         try:
             await log.open(NONCE)
             lease = await log.campaign("a", PATIENCE_S)
-            head = await log.append(lease.mastership, await log.head(), b"one")
+            head = await log.append(lease.leadership, await log.head(), b"one")
             first_pid = etcd.pid
             assert first_pid is not None
             os.kill(first_pid, signal.SIGKILL)
             async with asyncio.timeout(PATIENCE_S):
-                await log.append(lease.mastership, head, b"two")
+                await log.append(lease.leadership, head, b"two")
             assert await read_all(log) == [(0, b"one"), (1, b"two")]
             assert etcd.pid not in {None, first_pid}
         finally:
@@ -70,7 +70,7 @@ async def test_it_ends_with_its_owner_and_keeps_its_data(etcd_binary: Path, tmp_
             log = EtcdLog(etcd.access, PREFIX)
             head = await log.open(NONCE)
             lease = await log.campaign("a", TTL_S)
-            await log.append(lease.mastership, head, commit)
+            await log.append(lease.leadership, head, commit)
             identities.add(log.identity)
             commits = await read_all(log)
             await lease.release()

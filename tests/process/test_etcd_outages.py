@@ -17,7 +17,7 @@ from controller.eventlog.etcd import watch as watch_module
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd, prefix_end
 from controller.eventlog.etcd.errors import Compacted
-from controller.eventlog.etcd_mastership import campaign
+from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.etcd_process import EtcdProcess
@@ -57,7 +57,7 @@ async def test_what_was_acknowledged_survives_kills_of_etcd_under_writes(
             head = await log.head()
             for number in range(300):
                 commit = f"commit {number}".encode()
-                head = await log.append(lease.mastership, head, commit)
+                head = await log.append(lease.leadership, head, commit)
                 acknowledged.append(commit)
 
         writing = asyncio.create_task(write())
@@ -87,7 +87,7 @@ async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
             if number in {30, 60}:
                 await until_seen(seen, number - 10)
                 link.cut()
-            head = await log.append(lease.mastership, head, f"commit {number}".encode())
+            head = await log.append(lease.leadership, head, f"commit {number}".encode())
             if number in {45, 75}:
                 now = await raw.range(b"anything")
                 await raw.compact(now.header.revision)
@@ -109,13 +109,13 @@ async def test_a_watch_behind_the_compaction_is_told_so(etcd: EtcdProcess) -> No
         assert caught.value.revision == last.header.revision
 
 
-async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_master(
+async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_leader(
     etcd: EtcdProcess,
 ) -> None:
     # etcd 3.4.23: a watch that starts at the compacted revision misses a delete there, without an error.
     access = Access(endpoints=[etcd.endpoint])
     async with Etcd(access) as raw, Etcd(access) as far:
-        master = await campaign(raw, b"master", "a", PATIENCE_S)
+        leader = await campaign(raw, b"leader", "a", PATIENCE_S)
         watching, gone = asyncio.Event(), asyncio.Event()
         watch = far.watch
 
@@ -127,10 +127,10 @@ async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_master(
                     yield each
 
         with patch.object(far, "watch", late_watch):
-            standby = asyncio.create_task(campaign(far, b"master", "b", TTL_S))
+            standby = asyncio.create_task(campaign(far, b"leader", "b", TTL_S))
             await watching.wait()
-            await master.release()
-            revision = (await raw.range(b"master")).header.revision
+            await leader.release()
+            revision = (await raw.range(b"leader")).header.revision
             await raw.compact(revision)
             gone.set()
             async with asyncio.timeout(PATIENCE_S):
@@ -189,7 +189,7 @@ async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
 ) -> None:
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as other:
         lease = await log.campaign("a", 3.0)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         etcd.pause()
         # It was renewed before the pause, which takes a moment to take effect.
         end_s = time.monotonic() + 3.5
@@ -202,32 +202,32 @@ async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
             successor = await other.campaign("b", TTL_S)
         assert not lease.valid
         with pytest.raises(Fenced):
-            await log.append(lease.mastership, head, b"two")
-        await other.append(successor.mastership, head, b"by the successor")
+            await log.append(lease.leadership, head, b"two")
+        await other.append(successor.leadership, head, b"by the successor")
 
 
 async def test_a_dead_first_endpoint_is_passed_over(etcd: EtcdProcess) -> None:
     async with opened(f"127.0.0.1:{free_port()}", etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
-        await log.append(lease.mastership, await log.head(), b"one")
+        await log.append(lease.leadership, await log.head(), b"one")
         assert await read_all(log) == [(0, b"one")]
 
 
-async def test_the_master_keeps_its_lease_when_its_member_hangs(
+async def test_the_leader_keeps_its_lease_when_its_member_hangs(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
     async with opened(link.endpoint, etcd.endpoint) as log:
         lease = await log.campaign("a", 6.0)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         link.stall()
         async with asyncio.timeout(PATIENCE_S):
-            head = await log.append(lease.mastership, head, b"two")
+            head = await log.append(lease.leadership, head, b"two")
         losing = asyncio.create_task(lease.lost())
         done, _ = await asyncio.wait({losing}, timeout=4.0)
         losing.cancel()
         assert not done
         assert lease.valid
-        assert (await log.append(lease.mastership, head, b"three")).next_offset == 3
+        assert (await log.append(lease.leadership, head, b"three")).next_offset == 3
 
 
 async def test_endpoints_of_two_clusters_are_refused(
@@ -250,7 +250,7 @@ async def test_a_campaign_outlasts_an_outage(etcd: EtcdProcess) -> None:
         async with asyncio.timeout(PATIENCE_S):
             await lease.release()
             successor = await waiting
-        assert successor.mastership.token > lease.mastership.token
+        assert successor.leadership.token > lease.leadership.token
 
 
 async def test_a_log_set_back_to_an_older_copy_is_recognised(
@@ -259,11 +259,11 @@ async def test_a_log_set_back_to_an_older_copy_is_recognised(
     data, copy = tmp_path / "data", tmp_path / "copy"
     async with opened(etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         etcd.kill()
         await asyncio.to_thread(shutil.copytree, data, copy)
         await asyncio.to_thread(etcd.start)
-        head = await log.append(lease.mastership, head, b"two")
+        head = await log.append(lease.leadership, head, b"two")
         witness = Witness(log.identity, head)
         assert await check_continuity(witness, log) is Continuity.SAME
         await lease.release()
@@ -279,5 +279,5 @@ async def test_a_log_set_back_to_an_older_copy_is_recognised(
             lease = await log.campaign("b", TTL_S)
         head = await log.head()
         for commit in (b"other two", b"other three"):
-            head = await log.append(lease.mastership, head, commit)
+            head = await log.append(lease.leadership, head, commit)
         assert await check_continuity(witness, log) is Continuity.REWOUND

@@ -28,7 +28,7 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
     return process
 
 
-async def test_a_used_up_quota_refuses_appends_and_keeps_the_mastership(
+async def test_a_used_up_quota_refuses_appends_and_keeps_the_leadership(
     etcd: EtcdProcess, etcdctl_binary: Path
 ) -> None:
     async def etcdctl(*words: str) -> None:
@@ -38,10 +38,10 @@ async def test_a_used_up_quota_refuses_appends_and_keeps_the_mastership(
 
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as standby:
         lease = await log.campaign("a", TTL_S)
-        head = await log.append(lease.mastership, await log.head(), b"before")
+        head = await log.append(lease.leadership, await log.head(), b"before")
         revision = await use_up_quota(etcd.endpoint)
         with pytest.raises(LogUnavailable, match="alarm"):
-            await log.append(lease.mastership, head, b"refused")
+            await log.append(lease.leadership, head, b"refused")
         assert await read_all(log) == [(0, b"before")]
         await asyncio.sleep(TTL_S + 1)
         assert lease.valid
@@ -49,7 +49,7 @@ async def test_a_used_up_quota_refuses_appends_and_keeps_the_mastership(
         await etcdctl("compact", "--physical", str(revision))
         await etcdctl("defrag")
         await etcdctl("alarm", "disarm")
-        await log.append(lease.mastership, head, b"after")
+        await log.append(lease.leadership, head, b"after")
         assert await read_all(log) == [(0, b"before"), (1, b"after")]
         await lease.release()
         async with asyncio.timeout(PATIENCE_S):
@@ -68,6 +68,6 @@ async def test_an_append_that_etcd_made_although_it_had_no_room_is_found_to_stan
             raise SpaceExceeded("etcdserver: mvcc: database space exceeded")
 
         monkeypatch.setattr(Etcd, "txn", refuse_after_it_is_made)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         assert head == await log.head()
         assert await read_all(log) == [(0, b"one")]

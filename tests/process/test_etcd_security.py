@@ -188,7 +188,7 @@ async def test_the_log_works_over_mutual_tls_with_a_password(secured: SecuredEtc
     try:
         await log.open(NONCE)
         lease = await log.campaign("a", TTL_S)
-        await log.append(lease.mastership, await log.head(), b"one")
+        await log.append(lease.leadership, await log.head(), b"one")
         assert await read_all(log) == [(0, b"one")]
         await lease.release()
     finally:
@@ -205,18 +205,18 @@ async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(
         await standby.open(NONCE)
         lease = await log.campaign("a", PATIENCE_S)
         following = asyncio.create_task(follow_until(standby, 2, seen))
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         await until(lambda: len(seen) == 1, "the first commit")
         # Simple tokens live in the server's memory alone.
         secured.process.kill()
         await asyncio.to_thread(secured.process.start)
         async with asyncio.timeout(PATIENCE_S):
-            await log.append(lease.mastership, head, b"two")
+            await log.append(lease.leadership, head, b"two")
             await following
         assert seen == [(0, b"one"), (1, b"two")]
         assert lease.valid
         await lease.release()
-        assert await log.current_master() is None
+        assert await log.current_leader() is None
     finally:
         await log.close()
         await standby.close()

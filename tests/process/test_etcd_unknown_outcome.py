@@ -27,7 +27,7 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
 
 @pytest.fixture
 async def link(etcd: EtcdProcess) -> AsyncIterator[TcpProxy]:
-    """The way from the master to etcd; everyone else reaches etcd directly."""
+    """The way from the leader to etcd; everyone else reaches etcd directly."""
     async with TcpProxy("127.0.0.1", etcd.port) as proxy:
         yield proxy
 
@@ -37,9 +37,9 @@ async def test_an_append_whose_answer_is_lost_is_found_to_stand_once(
 ) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
         lease = await log.campaign("a", TTL_S)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_replies()
-        appending = asyncio.create_task(log.append(lease.mastership, head, b"two"))
+        appending = asyncio.create_task(log.append(lease.leadership, head, b"two"))
         await until_stored(observer, 2)
         assert not appending.done()
         link.heal()
@@ -53,9 +53,9 @@ async def test_an_append_that_never_arrived_is_made_again(
 ) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_requests()
-        appending = asyncio.create_task(log.append(lease.mastership, head, b"two"))
+        appending = asyncio.create_task(log.append(lease.leadership, head, b"two"))
         await until(lambda: link.swallowed_bytes > 0, "the request on its way")
         async with asyncio.timeout(PATIENCE_S):
             assert await observer.head() == head
@@ -64,22 +64,22 @@ async def test_an_append_that_never_arrived_is_made_again(
         assert await read_all(observer) == [(0, b"one"), (1, b"two")]
 
 
-async def test_an_append_overtaken_by_a_new_master_is_told_it_was_fenced(
+async def test_an_append_overtaken_by_a_new_leader_is_told_it_was_fenced(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as successor:
         lease = await log.campaign("a", TTL_S)
-        head = await log.append(lease.mastership, await log.head(), b"one")
+        head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_requests()
-        appending = asyncio.create_task(log.append(lease.mastership, head, b"by the old master"))
+        appending = asyncio.create_task(log.append(lease.leadership, head, b"by the old leader"))
         async with asyncio.timeout(PATIENCE_S):
             new_lease = await successor.campaign("b", TTL_S)
             assert not lease.valid
-            await successor.append(new_lease.mastership, head, b"by the new master")
+            await successor.append(new_lease.leadership, head, b"by the new leader")
             link.heal()
             with pytest.raises(Fenced):
                 await appending
-        assert await read_all(successor) == [(0, b"one"), (1, b"by the new master")]
+        assert await read_all(successor) == [(0, b"one"), (1, b"by the new leader")]
 
 
 async def test_an_outcome_that_cannot_be_found_out_is_called_unknown(
@@ -93,10 +93,10 @@ async def test_an_outcome_that_cannot_be_found_out_is_called_unknown(
         head = await log.head()
         link.swallow_replies()
         with pytest.raises(OutcomeUnknown):
-            await log.append(lease.mastership, head, b"one")
+            await log.append(lease.leadership, head, b"one")
         assert await read_all(observer) == [(0, b"one")]
         link.heal()
-        assert await log.append(lease.mastership, head, b"one") == await observer.head()
+        assert await log.append(lease.leadership, head, b"one") == await observer.head()
 
 
 async def test_an_append_that_was_never_sent_is_told_so(
@@ -113,5 +113,5 @@ async def test_an_append_that_was_never_sent_is_told_so(
             with pytest.raises(LogUnavailable):
                 await log.head()
         with pytest.raises(LogUnavailable, match="no etcd member answers"):
-            await log.append(lease.mastership, head, b"one")
+            await log.append(lease.leadership, head, b"one")
         assert await observer.head() == head

@@ -1,5 +1,5 @@
-"""Two replicas of one controller over one etcd: the master dies or is paused under load, and nothing acknowledged is
-lost, nothing is written twice, and nothing of the old master's takes effect afterwards.
+"""Two replicas of one controller over one etcd: the leader dies or is paused under load, and nothing acknowledged is
+lost, nothing is written twice, and nothing of the old leader's takes effect afterwards.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
         yield running
 
 
-def test_the_second_replica_takes_over_from_a_killed_master_and_nothing_acknowledged_is_lost(
+def test_the_second_replica_takes_over_from_a_killed_leader_and_nothing_acknowledged_is_lost(
     federation: LocalFederation,
 ) -> None:
-    master = federation.wait_for_master(DOMAIN)
-    standby = 3 - master
+    leader = federation.wait_for_leader(DOMAIN)
+    standby = 3 - leader
     with PolicyLoad(federation, DOMAIN) as load:
         wait_until(lambda: len(load.acknowledged) > 100, "a hundred writes before the kill")
-        federation.processes[f"{DOMAIN}/r{master}"].kill()
+        federation.processes[f"{DOMAIN}/r{leader}"].kill()
         before = len(load.acknowledged)
-        assert federation.wait_for_master(DOMAIN) == standby
+        assert federation.wait_for_leader(DOMAIN) == standby
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the take-over")
     with (
         federation.clients(DOMAIN, standby) as survivor,
@@ -56,7 +56,7 @@ def test_the_second_replica_takes_over_from_a_killed_master_and_nothing_acknowle
         stored = all_policies(survivor, DOMAIN)
         assert sorted(stored) == sorted(set(stored))
         assert set(load.acknowledged) <= set(stored)
-        # Both are read each time: the new master still writes events of its own, such as the state of its link.
+        # Both are read each time: the new leader still writes events of its own, such as the state of its link.
         wait_until(
             lambda: _same(top.streams(DOMAIN), survivor.streams(DOMAIN)),
             "the same streams at the top",
@@ -69,39 +69,39 @@ def _same(
     return all(above.get(name) == position for name, position in below.items())
 
 
-def test_a_master_paused_beyond_its_lease_writes_nothing_more_when_it_wakes(
+def test_a_leader_paused_beyond_its_lease_writes_nothing_more_when_it_wakes(
     federation: LocalFederation,
 ) -> None:
-    old = federation.wait_for_master(DOMAIN)
+    old = federation.wait_for_leader(DOMAIN)
     new = 3 - old
     agent = federation.start_simulated_agents(DOMAIN, 1)
     with (
         federation.clients(DOMAIN, old) as at_old,
         federation.clients(DOMAIN, new) as at_new,
     ):
-        wait_until(lambda: _nodes(at_old), "the node known to the old master")
+        wait_until(lambda: _nodes(at_old), "the node known to the old leader")
         federation.processes[f"{DOMAIN}/r{old}"].pause()
         wait_until(
-            lambda: _is_master(federation, new), "the other replica master after the lease ran out"
+            lambda: _is_leader(federation, new), "the other replica leader after the lease ran out"
         )
-        at_new.create_policy(DOMAIN, "by-the-new-master", "v1")
+        at_new.create_policy(DOMAIN, "by-the-new-leader", "v1")
         _ping(at_new)
         federation.processes[f"{DOMAIN}/r{old}"].resume()
         for number in range(20):
             with pytest.raises(grpc.RpcError) as refused:
-                at_old.create_policy(DOMAIN, f"by-the-old-master-{number}", "v1")
+                at_old.create_policy(DOMAIN, f"by-the-old-leader-{number}", "v1")
             assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-            assert reason_of(refused.value) in ("NOT_MASTER", "OUTCOME_UNKNOWN")
+            assert reason_of(refused.value) in ("NOT_LEADER", "OUTCOME_UNKNOWN")
         _ping(at_new)
-        assert not [p for p in all_policies(at_new, DOMAIN) if p.startswith("by-the-old-master")]
+        assert not [p for p in all_policies(at_new, DOMAIN) if p.startswith("by-the-old-leader")]
         wait_until(
-            lambda: at_old.policy_version(DOMAIN, "by-the-new-master") == "v1",
+            lambda: at_old.policy_version(DOMAIN, "by-the-new-leader") == "v1",
             "the woken replica follows as a standby",
         )
     assert agent.process.poll() is None
 
 
-def _is_master(federation: LocalFederation, replica: int) -> bool:
+def _is_leader(federation: LocalFederation, replica: int) -> bool:
     status = federation.status(DOMAIN, replica)
     return status is not None and status.leader
 
@@ -125,24 +125,24 @@ def _ping(client: Clients) -> None:
     assert states == [command_pb2.DELIVERY_STATE_SUCCEEDED]
 
 
-def test_a_standby_answers_reads_and_names_the_master_to_writers(
+def test_a_standby_answers_reads_and_names_the_leader_to_writers(
     federation: LocalFederation,
 ) -> None:
-    master = federation.wait_for_master(DOMAIN)
+    leader = federation.wait_for_leader(DOMAIN)
     with (
-        federation.clients(DOMAIN, master) as at_master,
-        federation.clients(DOMAIN, 3 - master) as at_standby,
+        federation.clients(DOMAIN, leader) as at_leader,
+        federation.clients(DOMAIN, 3 - leader) as at_standby,
     ):
         at_standby.wait_until_connected()
-        at_master.create_policy(DOMAIN, "read-at-the-standby", "v1")
+        at_leader.create_policy(DOMAIN, "read-at-the-standby", "v1")
         at_standby.wait_for_policy(DOMAIN, "read-at-the-standby", "v1")
         with pytest.raises(grpc.RpcError) as refused:
             at_standby.create_policy(DOMAIN, "written-at-the-standby", "v1")
-        assert reason_of(refused.value) == "NOT_MASTER"
+        assert reason_of(refused.value) == "NOT_LEADER"
         request = controller_pb2.GetStatusRequest()
         status = at_standby.stub.GetStatus(request, timeout=DEADLINE_S)
         assert not status.leader
-        assert federation.address(DOMAIN, master) in status.leader_address
+        assert federation.address(DOMAIN, leader) in status.leader_address
 
 
 def test_writes_go_on_after_etcd_was_killed_and_restarted(federation: LocalFederation) -> None:
@@ -152,6 +152,6 @@ def test_writes_go_on_after_etcd_was_killed_and_restarted(federation: LocalFeder
         before = len(load.acknowledged)
         federation.start_etcd(DOMAIN)
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the restart")
-    master = federation.wait_for_master(DOMAIN)
-    with federation.clients(DOMAIN, master) as client:
+    leader = federation.wait_for_leader(DOMAIN)
+    with federation.clients(DOMAIN, leader) as client:
         assert set(load.acknowledged) <= set(all_policies(client, DOMAIN))

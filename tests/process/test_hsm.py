@@ -58,7 +58,7 @@ def federation(
     ]
     with LocalFederation(tmp_path / "federation", plans) as federation:
         federation.start_controller("global")
-        federation.wait_for_master("global")
+        federation.wait_for_leader("global")
         yield federation
 
 

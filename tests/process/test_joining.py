@@ -72,14 +72,14 @@ def test_a_manually_installed_parent_admits_a_child_after_a_failover(tmp_path: P
     ) as federation:
         federation.start_etcd("global")
         first = federation.start_controller("global", 1)
-        federation.wait_for_master("global")
+        federation.wait_for_leader("global")
         federation.start_controller("global", 2)
         ctl = Ctl.at(federation, "global")
         wait_until(lambda: "r2" in ctl("get", "replicas").out, "the standby")
         token = create_token(ctl, "global", "--child=zone")
 
         first.stop()
-        federation.wait_for_master("global")
+        federation.wait_for_leader("global")
         federation.start_controller("global", 1)
         wait_until(lambda: federation.status("global", 1), "a standby at the token's first address")
         join_zone(federation, token)

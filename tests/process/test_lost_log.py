@@ -36,7 +36,7 @@ def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local
 
 def start(federation: LocalFederation, domain: str = ROOT) -> None:
     federation.start_controller(domain)
-    federation.wait_for_master(domain)
+    federation.wait_for_leader(domain)
     federation.wait_for_authority(domain)
 
 
@@ -81,7 +81,7 @@ def abandon(federation: LocalFederation, log_id: str) -> None:
     federation.processes[f"{ROOT}/r1"] = forked_programs.start_process(
         federation.directory, f"{ROOT}/r1", [*command, "--abandon-log", log_id]
     )
-    federation.wait_for_master(ROOT)
+    federation.wait_for_leader(ROOT)
 
 
 def incarnation(federation: LocalFederation) -> int:

@@ -17,7 +17,7 @@ from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
 from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImport
 from controller.eventlog.local_log import MovedLog
-from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Mastership
+from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership
 from controller.eventlog.witness import Continuity, Witness
 from controller.features.replicas import moving
 from controller.readmodel.store.connections import StoreInUse
@@ -63,18 +63,18 @@ def with_log(config: ControllerConfig, **settings: Any) -> ControllerConfig:
     return dataclasses.replace(config, log=dataclasses.replace(config.log, **settings))
 
 
-async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, Mastership]:
+async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, Leadership]:
     """Opens a log as a replica does, and appends to it."""
     witness = witness_in(config.controller.data_dir)
     async with open_log(config) as log:
         head, continuity = await open_and_check(witness, log, config)
         assert continuity is Continuity.SAME
         lease = await log.campaign("r1", 30)
-        head = await append_all(log, lease.mastership, head, commits)
-        await log.put_record(lease.mastership, "webhook", b"%d" % head.next_offset)
+        head = await append_all(log, lease.leadership, head, commits)
+        await log.put_record(lease.leadership, "webhook", b"%d" % head.next_offset)
         witness.store(Witness(log.identity, head))
         await lease.release()
-        return head, lease.mastership
+        return head, lease.leadership
 
 
 async def move(config: ControllerConfig) -> None:
@@ -103,7 +103,7 @@ async def test_the_log_goes_on_as_the_same_one(
         assert await store.records() == {"webhook": b"%d" % len(commits)}
         for stale in range(before.token, before.token + 3):
             with pytest.raises(Fenced):
-                await store.append(Mastership(stale), head, b"late")
+                await store.append(Leadership(stale), head, b"late")
     _, after = await serve(new, [b"later"])
     assert after.token > before.token
     await move(new)
@@ -119,7 +119,7 @@ async def test_a_trimmed_log_moves_from_its_start(
     head, _ = await serve(old, COMMITS[5:9])
     async with open_store(old) as store:
         await store.open(bytes(16))
-        await store.trim((await store.campaign("r1", 30)).mastership, await store.start(), start)
+        await store.trim((await store.campaign("r1", 30)).leadership, await store.start(), start)
     await move(new)
     async with open_store(new) as store:
         assert (await store.open(bytes(16)), await store.start()) == (head, start)

@@ -129,23 +129,23 @@ async def test_a_replica_cut_from_its_log_says_how_old_it_is_and_refuses_current
     (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
     async with (
         TcpProxy("127.0.0.1", etcd.port) as link,
-        replica(tmp_path, "r1", etcd.endpoint, root) as master,
+        replica(tmp_path, "r1", etcd.endpoint, root) as leader,
     ):
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 with contextlib.suppress(grpc.aio.AioRpcError):
-                    await master.write("v1")
+                    await leader.write("v1")
                     break
                 await asyncio.sleep(0.05)
         async with replica(tmp_path, "r2", link.endpoint, root) as standby:
             for number in range(2, 12):
-                await master.write(f"v{number}")
+                await leader.write(f"v{number}")
                 assert await standby.read(CURRENT) == (f"v{number}", "")
             watch = standby.stub.WatchNodes(node_pb2.WatchNodesRequest(domain="global"))
             await watch.read()
 
             link.cut()
-            await master.write("unseen")
+            await leader.write("unseen")
             written_s = time.time()
             await standby.until_health(NOT_SERVING)
             assert await standby.health(FLEET) == NOT_SERVING
@@ -163,7 +163,7 @@ async def test_a_replica_cut_from_its_log_says_how_old_it_is_and_refuses_current
             with pytest.raises(grpc.aio.AioRpcError) as ended:
                 await to_the_end(watch)
             assert reason_of(ended.value) == "NOT_CURRENT"
-            assert await master.read(CURRENT) == ("unseen", "")
+            assert await leader.read(CURRENT) == ("unseen", "")
 
             link.heal()
             await standby.until_health(SERVING)

@@ -1,4 +1,4 @@
-"""What leaves a real controller: its master is killed, and the receivers of webhooks and audit entries miss nothing and
+"""What leaves a real controller: its leader is killed, and the receivers of webhooks and audit entries miss nothing and
 are not flooded. The availability of its nodes becomes a file.
 """
 
@@ -34,8 +34,8 @@ class Running:
 
     def quarantine(self, node: str) -> None:
         """Creates a node with a problem."""
-        master = self.federation.wait_for_master(DOMAIN)
-        with self.federation.clients(DOMAIN, master) as clients:
+        leader = self.federation.wait_for_leader(DOMAIN)
+        with self.federation.clients(DOMAIN, leader) as clients:
             create = node_pb2.CreateNodeRequest(node_id=node, domain=DOMAIN)
             clients.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
             transit = node_pb2.TransitionNodeRequest(
@@ -49,7 +49,7 @@ class Running:
     def told(self) -> list[str]:
         """The resources of the items that were told to begin, one for each message.
 
-        A master that is killed before it has stored the answer leaves the message to the next one, with the same id.
+        A leader that is killed before it has stored the answer leaves the message to the next one, with the same id.
         """
         # The receiver accepts all messages, but one that arrives just now may be in one list only.
         arrived = zip(self.hook.accepted, self.hook.bodies, strict=False)
@@ -82,15 +82,15 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
         yield Running(federation, hook, siem)
 
 
-def test_the_next_master_continues_where_the_killed_one_stopped(running: Running) -> None:
+def test_the_next_leader_continues_where_the_killed_one_stopped(running: Running) -> None:
     running.quarantine("n1")
     wait_until(lambda: running.told() == ["nodes/n1"], "the first item")
     wait_until(lambda: "nodes/n1" in running.audited(), "the first audit entries")
     running.siem.go_away()
     running.quarantine("n2")
     wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2"], "the second item")
-    master = running.federation.wait_for_master(DOMAIN)
-    running.federation.processes[f"{DOMAIN}/r{master}"].kill()
+    leader = running.federation.wait_for_leader(DOMAIN)
+    running.federation.processes[f"{DOMAIN}/r{leader}"].kill()
     running.quarantine("n3")
     running.siem.come_back()
     wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")

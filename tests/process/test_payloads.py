@@ -85,7 +85,7 @@ class Tree:
     def restart_zone(self) -> None:
         self.federation.processes[f"{ZONE}/r1"].kill()
         self.federation.start_controller(ZONE)
-        self.federation.wait_for_master(ZONE)
+        self.federation.wait_for_leader(ZONE)
 
     def held_bytes(self, digest: str) -> int:
         """How much of a payload the zone has."""

@@ -120,7 +120,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         federation.start_controller(ZONE, module="tests.process.lying_controller")
         site = Site(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
         site.start_agent()
-        federation.wait_for_master(TOP)
+        federation.wait_for_leader(TOP)
         federation.wait_for_authority(ZONE)
         wait_until(lambda: site.verification().get("pinned"), "the node's pins at the top")
         site.top("set", "domain", TOP, "--drift-correction", "correct")

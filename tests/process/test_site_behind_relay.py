@@ -32,7 +32,7 @@ DAY = timedelta(days=1)
 
 @dataclass
 class Site:
-    """`listeners` are the enrollment listeners of the standby and the master, behind the uplink."""
+    """`listeners` are the enrollment listeners of the standby and the leader, behind the uplink."""
 
     federation: LocalFederation
     ctl: Ctl
@@ -77,17 +77,17 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
     federation = LocalFederation(tmp_path, [plan], setup=setup, enrolling=[ZONE])
     with federation, ExitStack() as stack:
         federation.start_all()
-        master = federation.wait_for_master(ZONE)
+        leader = federation.wait_for_leader(ZONE)
         uplink, *listeners = (
             stack.enter_context(LinkProxy(address))
             for address in (
-                federation.address(ZONE, master),
-                federation.enrollment_address(ZONE, 3 - master),
-                federation.enrollment_address(ZONE, master),
+                federation.address(ZONE, leader),
+                federation.enrollment_address(ZONE, 3 - leader),
+                federation.enrollment_address(ZONE, leader),
             )
         )
         operator = federation.certificates.leaf(ZONE, Kind.USER, "operator")
-        ctl = Ctl(federation.address(ZONE, master), SOUVERIX_TLS=str(operator))
+        ctl = Ctl(federation.address(ZONE, leader), SOUVERIX_TLS=str(operator))
         yield Site(federation, ctl, uplink, listeners, free_port())
 
 

@@ -39,7 +39,7 @@ def test_a_standby_refers_requests_for_link_status_to_the_leader(
     with federation.clients("global", 2) as standby, pytest.raises(grpc.RpcError) as rejection:
         standby.stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=DEADLINE_S)
 
-    assert reason_of(rejection.value) == "NOT_MASTER"
+    assert reason_of(rejection.value) == "NOT_LEADER"
 
 
 def test_every_replica_can_take_over_after_a_key_rotation_even_if_it_was_down(

@@ -29,7 +29,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
         tmp_path, [DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")]
     ) as running:
         running.start_all()
-        running.wait_for_master(DOMAIN)
+        running.wait_for_leader(DOMAIN)
         yield running
 
 
@@ -87,12 +87,12 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
             wait_until(partial(holds, store, len(ids)), "a batch in the store")
         federation.processes[f"{DOMAIN}/r1"].kill()
         federation.start_controller(DOMAIN)
-        federation.wait_for_master(DOMAIN)
+        federation.wait_for_leader(DOMAIN)
         with federation.clients(DOMAIN) as client:
             assert names(client, ids) == [f"the node {node}" for node in ids]
     federation.processes[f"{DOMAIN}/r1"].stop()
     federation.start_controller(DOMAIN)
-    federation.wait_for_master(DOMAIN)
+    federation.wait_for_leader(DOMAIN)
     last = told(federation, "opened the store")[-1]
     assert last["rebuild_reason"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE

@@ -42,7 +42,7 @@ def test_a_kill_during_catch_up_and_late_data_from_its_connection_do_no_harm(
 
         federation.configure("zone", f'parent.addresses = ["{federation.address("global")}"]')
         federation.start_controller("zone")
-        federation.wait_for_master("zone")
+        federation.wait_for_leader("zone")
         with federation.clients("zone") as zone:
             root.wait_for_policy("zone", "in-flight", "v1")
             zone.update_policy("zone", "in-flight", "v2")

@@ -219,7 +219,7 @@ def test_prometheus_can_scrape(told: Told) -> None:
         return seen if links == live == [1.0] else {}
 
     seen = wait_until(with_a_live_node, "the link and the mode of the node are gauged")
-    assert [value for _, value in seen["souverix_mastership_held"]] == [1.0]
+    assert [value for _, value in seen["souverix_leadership_held"]] == [1.0]
     assert seen["souverix_log_commits"][0][1] > 0
     assert seen["process_memory_usage_bytes"][0][1] > 1e7
     peers = {labels["souverix_peer"] for labels, _ in seen["souverix_sync_debt_seconds"]}

@@ -126,7 +126,7 @@ class Controller(MemoryController):
         super().go_on_after(incarnation)
 
     def reconcile(self, latest_ms: int) -> None:
-        """Writes what a master writes without a request. `latest_ms` is the latest time of any clock."""
+        """Writes what a leader writes without a request. `latest_ms` is the latest time of any clock."""
         for write in (
             write_transfers,
             partial(write_caps, latest_ms=latest_ms),

@@ -145,8 +145,8 @@ class Backups:
             if error is not None:
                 self._world.after(50, self._write, controller)
 
-        if controller.master is not None:
-            controller.master.submit(write, done)
+        if controller.leader is not None:
+            controller.leader.submit(write, done)
         else:
             self._world.after(50, self._write, controller)
 
@@ -255,20 +255,20 @@ class Backups:
         """An operator sees a stream that waits for a term, and repeats the transfer that a second restore has lost
         (docs/how-to/back-up.md). Returns whether there was one.
         """
-        masters = [each.master for each in self._fleet.controllers if each.master is not None]
+        leaders = [each.leader for each in self._fleet.controllers if each.leader is not None]
         waiting = {
             stream.domain
-            for master in masters
-            for stream, held in master.state.streams.items()
+            for leader in leaders
+            for stream, held in leader.state.streams.items()
             if held.waiting_reason == "TERM_UNKNOWN"
             and self._restores[stream.origin.controller] > 1
         }
-        for domain, master in product(sorted(waiting), masters):
-            name, table = master.controller.name, master.state.authority
+        for domain, leader in product(sorted(waiting), leaders):
+            name, table = leader.controller.name, leader.state.authority
             record = table.records.get(domain)
             if record is not None and table.is_decided_by(name, record.parent):
                 self._world.trace(f"{name} repeats the transfer of {domain}")
-                master.submit(partial(_transfer_again, domain=domain), lambda *_: None)
+                leader.submit(partial(_transfer_again, domain=domain), lambda *_: None)
         return bool(waiting)
 
     # Checking.
@@ -297,12 +297,12 @@ class Backups:
             raise InvariantViolated(
                 "I16", f"{len(missing)} events are lost and nobody was told, such as {min(missing)}"
             )
-        master = root.master
-        assert master is not None
+        leader = root.leader
+        assert leader is not None
         really_seen = {event for seen in self.seen.values() for event in seen}
         standing = {
             _event(key.domain, write)
-            for key, siblings in master.state.table.items()
+            for key, siblings in leader.state.table.items()
             for write in siblings
         }
         gone = {e for e in self.kept & self.seen.keys() if e not in really_seen} - standing

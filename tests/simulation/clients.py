@@ -23,7 +23,7 @@ from federation.writes.transfers import transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
-from tests.simulation.history import Mastership, Place
+from tests.simulation.history import Place, Tenure
 from tests.simulation.passing import pass_on
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.world import InvariantViolated
@@ -241,9 +241,9 @@ class Clients:
             fleet.network.call(target.number, source.number, fleet.is_linked, lambda: reply(place))
 
         def there() -> None:
-            master = target.master
-            if master is not None:
-                master.when_awake(self._execute, master, request, way, back)
+            leader = target.leader
+            if leader is not None:
+                leader.when_awake(self._execute, leader, request, way, back)
 
         def decide_anew() -> None:
             replica.passed_on.not_executed(asked)
@@ -310,7 +310,7 @@ class Clients:
         history = self._fleet.history
         history.deleted[(*place, write.stamp)] = values
         assert record is not None
-        history.masterships[(*place, write.stamp)] = Mastership(
+        history.tenures[(*place, write.stamp)] = Tenure(
             tuple(record.since), not unconfirmed, _knows_last_write_wins(replica, request.domain)
         )
         history.figures.strategy_changes += request.aspect == "domain_spec"
@@ -349,8 +349,8 @@ class Clients:
     # Random choices.
 
     def _replica(self, controller: Controller) -> Replica | None:
-        """Returns the replica that a client reaches: any that believes to be the master."""
-        believers = [r for r in controller.replicas if r.alive and r.is_master]
+        """Returns the replica that a client reaches: any that believes to be the leader."""
+        believers = [r for r in controller.replicas if r.alive and r.is_leader]
         return self._world.chance.choice(believers) if believers else None
 
     def _above(self, controller: Controller) -> list[Controller]:

@@ -1,4 +1,4 @@
-"""The background work of a master, as the controller's reconcilers do it: declares its configured domains, releases
+"""The background work of a leader, as the controller's reconcilers do it: declares its configured domains, releases
 and claims authority, records conflicts. `tests/scenarios` uses the `write_…` functions, too.
 """
 
@@ -68,7 +68,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
 
 def look_at_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
-    if replica.is_master and timestamp_caps_due(
+    if replica.is_leader and timestamp_caps_due(
         replica.state, replica.controller.domain, _latest_ms(replica)
     ):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
@@ -86,7 +86,7 @@ def _ignore(value: Any, error: Exception | None) -> None:
     """Work that failed is tried again after the next change."""
 
 
-def _is_master(replica: Replica, domain: str) -> bool:
+def _is_master_of_record(replica: Replica, domain: str) -> bool:
     record = replica.state.authority.records.get(domain)
     return record is not None and record.master_of_record == replica.controller.name
 
@@ -95,7 +95,7 @@ def _declare(replica: Replica) -> None:
     record_of = replica.state.authority.record_of
     for child in replica.controller.fleet.controllers:
         parent = "" if child.is_successor else child.parent_domain
-        if parent and record_of(child.domain) is None and _is_master(replica, parent):
+        if parent and record_of(child.domain) is None and _is_master_of_record(replica, parent):
             replica.later(
                 replica.world.between(0, 300),
                 replica.submit,
@@ -106,7 +106,7 @@ def _declare(replica: Replica) -> None:
 
 def _declare_child(replica: Replica, child: Any, proposal: Proposal) -> None:
     table = replica.state.authority
-    if table.record_of(child.domain) or not _is_master(replica, child.parent_domain):
+    if table.record_of(child.domain) or not _is_master_of_record(replica, child.parent_domain):
         return
     principal = f"controller:{replica.controller.name}"
 

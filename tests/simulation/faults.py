@@ -89,7 +89,7 @@ class Faults:
         world.after(world.between(300, 3500), self._fleet.network.clear, child)
 
     def crash(self, controller: Controller | None = None) -> None:
-        replica = controller.master if controller is not None else self._any_master()
+        replica = controller.leader if controller is not None else self._any_leader()
         if replica is None:
             return
         self._fleet.history.figures.crashes += 1
@@ -99,7 +99,7 @@ class Faults:
         self._world.after(self._world.between(50, 1500), replica.come_back)
 
     def _pause(self) -> None:
-        replica = self._any_master()
+        replica = self._any_leader()
         if replica is None or replica.paused:
             return
         replica.pause()
@@ -110,8 +110,8 @@ class Faults:
         if replica.paused:
             replica.resume()
 
-    def _any_master(self) -> Replica | None:
-        return self._world.chance.choice(self._fleet.controllers).master
+    def _any_leader(self) -> Replica | None:
+        return self._world.chance.choice(self._fleet.controllers).leader
 
     def _bend_clock(self) -> None:
         world = self._world

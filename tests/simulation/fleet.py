@@ -115,7 +115,7 @@ class Controller:
 
     def told_ms(self) -> int:
         """Returns the time that it tells its children: its own, or that of its linked parent, if that is earlier."""
-        parent_ms = self.master.parent_ms() if self.master is not None else None
+        parent_ms = self.leader.parent_ms() if self.leader is not None else None
         return self.wall_ms() if parent_ms is None else min(self.wall_ms(), parent_ms)
 
     def signer_for(self, state: State) -> KeyedHashSigner:
@@ -137,10 +137,10 @@ class Controller:
         return signer
 
     @property
-    def master(self) -> Replica | None:
-        """The replica with the newest mastership, if it runs."""
+    def leader(self) -> Replica | None:
+        """The replica with the newest leadership, if it runs."""
         for replica in self.replicas:
-            if replica.is_master and replica.token == self.log.token and replica.alive:
+            if replica.is_leader and replica.token == self.log.token and replica.alive:
                 return replica
         return None
 
@@ -149,13 +149,13 @@ class Controller:
         return event_pb2.Commit.FromString(data)
 
     def elect(self) -> None:
-        """The lease has expired, or a replica has started: a running replica becomes master if there is none."""
-        master = self.master
-        if master is not None and not master.paused:
+        """The lease has expired, or a replica has started: a running replica becomes leader if there is none."""
+        leader = self.leader
+        if leader is not None and not leader.paused:
             return
         running = [r for r in self.replicas if r.alive and not r.paused]
         if running:
-            self.fleet.world.chance.choice(running).become_master()
+            self.fleet.world.chance.choice(running).become_leader()
             self.dial_soon()
 
     def note_receipts(self, built: Built) -> None:
@@ -172,28 +172,28 @@ class Controller:
 
     @property
     def uplink(self) -> Endpoint | None:
-        """Returns the session of the present master with the parent."""
-        master = self.master
-        if master is not None:
-            for endpoint in master.endpoints:
+        """Returns the session of the present leader with the parent."""
+        leader = self.leader
+        if leader is not None:
+            for endpoint in leader.endpoints:
                 if endpoint.role is PeerRole.PARENT:
                     return endpoint
         return None
 
     @property
     def is_linked(self) -> bool:
-        """Returns whether events are exchanged with the parent, as both masters see it."""
+        """Returns whether events are exchanged with the parent, as both leaders see it."""
         uplink = self.uplink
         if uplink is None or not uplink.is_syncing or self.parent is None:
             return False
-        above = self.fleet.controllers[self.parent].master
+        above = self.fleet.controllers[self.parent].leader
         return above is not None and any(
             e.child == self.number and e.is_syncing for e in above.endpoints
         )
 
     def level_ends(self) -> list[Endpoint]:
         """Returns the existing ends of the link to the parent."""
-        above = self.fleet.controllers[self.parent].master if self.parent is not None else None
+        above = self.fleet.controllers[self.parent].leader if self.parent is not None else None
         ends = [e for e in above.endpoints if e.child == self.number] if above is not None else []
         return [*ends, *([self.uplink] if self.uplink is not None else [])]
 
@@ -211,14 +211,14 @@ class Controller:
 
     def _dial(self) -> None:
         self._dialling = False
-        master = self.master
-        if master is None or self.uplink is not None or self.parent is None or self.has_left:
+        leader = self.leader
+        if leader is None or self.uplink is not None or self.parent is None or self.has_left:
             return
         parent = self.fleet.controllers[self.parent]
-        above = parent.master
+        above = parent.leader
         link = self.fleet.network.links[self.number]
-        if master.paused:
-            master.when_awake(self.dial_soon)
+        if leader.paused:
+            leader.when_awake(self.dial_soon)
             return
         if above is None or not link.is_clear:
             self.dial_soon()
@@ -235,7 +235,7 @@ class Controller:
                 batch_events=self.batch_events,
             )
             for replica, role, peer in (
-                (master, PeerRole.PARENT, parent),
+                (leader, PeerRole.PARENT, parent),
                 (above, PeerRole.CHILD, self),
             )
         ]
@@ -244,7 +244,7 @@ class Controller:
 
     def session_ended(self, endpoint: Endpoint) -> None:
         """A session of one of the replicas has ended."""
-        if endpoint.role is PeerRole.PARENT and endpoint.replica is self.master:
+        if endpoint.role is PeerRole.PARENT and endpoint.replica is self.leader:
             self.dial_soon()
 
 
@@ -328,7 +328,7 @@ class Fleet:
         return successor
 
     def start(self) -> None:
-        """Elects the first masters, creates the federation at the root, and connects the others."""
+        """Elects the first leaders, creates the federation at the root, and connects the others."""
         for controller in self.controllers:
             self.world.after(self.world.between(0, 100), controller.elect)
         self.world.after(101, self._begin)
@@ -345,8 +345,8 @@ class Fleet:
 
     def _begin(self) -> None:
         root = self.root
-        master = root.master
-        if master is None or not master.alive:
+        leader = root.leader
+        if leader is None or not leader.alive:
             self.world.after(50, self._begin)
             return
         genesis = facts_pb2.Genesis(
@@ -378,7 +378,7 @@ class Fleet:
             if error is not None:
                 self.world.after(50, self._begin)
 
-        master.submit(write, done)
+        leader.submit(write, done)
 
     def _tick(self) -> None:
         self.tick()

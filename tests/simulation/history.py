@@ -24,8 +24,8 @@ Place = tuple[StreamId, int]
 SHARED_IDS = ("staging", "testing", "edge")
 
 
-class Mastership(NamedTuple):
-    """The mastership under which a write was made: where it began, whether the writer had it, and whether the writer
+class Tenure(NamedTuple):
+    """The tenure under which a write was made: where it began, whether the writer had it, and whether the writer
     knew last-write-wins as the domain's conflict strategy.
     """
 
@@ -70,7 +70,7 @@ class Figures:
 
 @dataclass(slots=True)
 class History:
-    """All durable writes, the answers to clients, and the mastership under which writes were made."""
+    """All durable writes, the answers to clients, and the tenure under which writes were made."""
 
     figures: Figures = field(default_factory=Figures)
     writes: dict[Place, Write] = field(default_factory=dict)
@@ -79,8 +79,8 @@ class History:
     acknowledged: list[tuple[str, str, Place]] = field(default_factory=list)
     executions: defaultdict[str, list[Place]] = field(default_factory=lambda: defaultdict(list))
     #: By stream, number and timestamp, because only one of two drafts for the same place became durable.
-    masterships: dict[tuple[StreamId, int, int], Mastership] = field(default_factory=dict)
-    #: Keys as in `masterships`. Values: the processes that forwarded the request, and last the one that executed it.
+    tenures: dict[tuple[StreamId, int, int], Tenure] = field(default_factory=dict)
+    #: Keys as in `tenures`. Values: the processes that forwarded the request, and last the one that executed it.
     ways: dict[tuple[StreamId, int, int], tuple[str, ...]] = field(default_factory=dict)
     #: By process and request id: forwarded attempts whose outcome is unknown to that process.
     doubtful: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -91,7 +91,7 @@ class History:
     #: Limits of effective timestamps, from the time at which the root received the events: last numbers of runs, and
     #: limits.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
-    #: Keys as in `masterships`: deletion -> the values that its writer had seen.
+    #: Keys as in `tenures`: deletion -> the values that its writer had seen.
     deleted: dict[tuple[StreamId, int, int], Context] = field(default_factory=dict)
     #: For restored logs: the first event under a number that was later used for another one.
     rewritten: defaultdict[Place, list[Write]] = field(default_factory=lambda: defaultdict(list))
@@ -145,10 +145,10 @@ class History:
                     f"{state.controller} executes {request_id} again, having {stream} {sequence}",
                 )
 
-    def mastership_of(self, key: Key, write: Write) -> Mastership | None:
-        """Returns the mastership under which a client's write was made; None for other writes."""
+    def tenure_of(self, key: Key, write: Write) -> Tenure | None:
+        """Returns the tenure under which a client's write was made; None for other writes."""
         stream = StreamId(key.domain, write.origin, key.aspect.lane)
-        return self.masterships.get((stream, write.sequence, write.stamp))
+        return self.tenures.get((stream, write.sequence, write.stamp))
 
     def note_received_at_root(self, stream: StreamId, run: event_pb2.Run, bound: int) -> None:
         """The root received a run. `bound` is the highest timestamp that correct clocks could have given it (I7)."""

@@ -39,8 +39,8 @@ class Intrigue:
     def rotate(self) -> None:
         """A controller changes its signing key."""
         controller = self._world.chance.choice(self._fleet.controllers)
-        master = controller.master
-        if master is None:
+        leader = controller.leader
+        if leader is None:
             return
         signer = controller.next_signer()
 
@@ -53,7 +53,7 @@ class Intrigue:
                 self._fleet.history.figures.rotations += 1
                 self._world.trace(f"{controller.name} goes on under key {signer.key_id}")
 
-        master.submit(succeed, done)
+        leader.submit(succeed, done)
 
     def expel(self) -> None:
         """The master of a parent revokes a controller without children, and grants it a new key."""
@@ -62,11 +62,11 @@ class Intrigue:
         child = world.chance.choice(leaves)
         actor = fleet.by_name[world.chance.choice([c.name for c in fleet.controllers])]
         for controller in fleet.controllers:
-            master = controller.master
-            record = master.state.authority.records.get(child.parent_domain) if master else None
+            leader = controller.leader
+            record = leader.state.authority.records.get(child.parent_domain) if leader else None
             if record is not None and record.master_of_record == controller.name:
                 actor = controller
-        replica = actor.master
+        replica = actor.leader
         if replica is None or actor is child:
             return
         signer = child.next_signer()
@@ -84,7 +84,7 @@ class Intrigue:
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.controllers[1:])
         assert child.parent is not None
-        replica = fleet.controllers[child.parent].master
+        replica = fleet.controllers[child.parent].leader
         if replica is None or not replica.state.keys.domains_of(child.name):
             return
         forged = self._forged(replica.state, child)

@@ -15,7 +15,7 @@ from federation.state.deletions import VALUES
 from federation.state.state import State
 from federation.writes.due_records import conflicts_due
 from tests.simulation.fleet import Controller, Fleet
-from tests.simulation.history import SHARED_IDS, Mastership
+from tests.simulation.history import SHARED_IDS, Tenure
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import MAX_REPLAYS
@@ -113,10 +113,10 @@ def _check_void(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
 
 
 def _state(controller: Controller) -> State:
-    master = controller.master
-    if master is None:
-        raise InvariantViolated("I15", f"{controller.name} has no master")
-    return master.state
+    leader = controller.leader
+    if leader is None:
+        raise InvariantViolated("I15", f"{controller.name} has no leader")
+    return leader.state
 
 
 def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
@@ -341,11 +341,11 @@ def _forked_authorities(fleet: Fleet) -> frozenset[str]:
 
 
 def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
-    """I6: the value of an earlier master-of-record never wins against its successor's. Within one mastership, the
+    """I6: the value of an earlier master-of-record never wins against its successor's. Within one tenure, the
     conflict strategies that the writers knew decide.
     """
     root = states[fleet.root.name]
-    mastership_of, forked = fleet.history.mastership_of, _forked_authorities(fleet)
+    tenure_of, forked = fleet.history.tenure_of, _forked_authorities(fleet)
     for key, siblings in root.table.items():
         if len(siblings) < 2 or not key.aspect.contested or key.aspect == "authority":
             continue
@@ -353,12 +353,12 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
             continue
         winner = root.winner(key)
         assert winner is not None
-        won = mastership_of(key, winner)
-        # After a restore, a log may begin a second version of a term. The mastership that is valid in the end
+        won = tenure_of(key, winner)
+        # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
         # replaces the other.
         stands = tuple(root.authority.records[key.domain].since)
         for sibling in siblings:
-            lost = mastership_of(key, sibling)
+            lost = tenure_of(key, sibling)
             if (
                 won
                 and lost
@@ -371,7 +371,7 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
             ):
                 _fail(
                     "I6",
-                    f"{key}: {winner.dot} of the mastership since {won.since} wins against {sibling.dot} of the "
+                    f"{key}: {winner.dot} of the tenure since {won.since} wins against {sibling.dot} of the "
                     f"one since {lost.since}",
                 )
             if won and lost and won.since == lost.since:
@@ -379,16 +379,16 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
 
 
 def _check_strategy(
-    root: State, key: Key, winning: tuple[Write, Mastership], losing: tuple[Write, Mastership]
+    root: State, key: Key, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
 ) -> None:
-    """Checks the order of two values of one mastership, whatever the domain's strategy is by now.
+    """Checks the order of two values of one tenure, whatever the domain's strategy is by now.
 
     The master's value under master-wins comes first, and one made in its place under master-wins comes last. Among the
     others, and among two of a kind, the later one wins.
     """
     (winner, won), (loser, lost) = winning, losing
 
-    def order(write: Write, made: Mastership) -> tuple[int, int]:
+    def order(write: Write, made: Tenure) -> tuple[int, int]:
         kind = 0 if made.last_write_wins else 1 if made.held else -1
         return kind, root.effective_stamp(key, write)
 
@@ -445,7 +445,7 @@ def _check_requests(fleet: Fleet, void: _Void) -> None:
                 made = (*other, root_writes[other].stamp)
                 executor = ways.get(made, ("",))[-1]
                 # The writer has become master-of-record since, so its write is not one under autonomy.
-                if executor in passed_on_by and not fleet.history.masterships[made].held:
+                if executor in passed_on_by and not fleet.history.tenures[made].held:
                     _fail("I9", f"{executor} executed {request_id} too, having passed it on")
                 dot = Dot(other[0].origin, other[1])
                 again = other != place and not void.covers(*other)
@@ -469,7 +469,7 @@ def _check_audit(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
 
 
 def _check_replay(fleet: Fleet, states: dict[str, State]) -> None:
-    """A replay of a random controller's log must give the same state as its master has."""
+    """A replay of a random controller's log must give the same state as its leader has."""
     controller = fleet.world.chance.choice(fleet.controllers)
     fresh = ObservedState(controller.name, VERIFIER, ROOT.public_key, fleet.history)
     for _ in range(MAX_REPLAYS):

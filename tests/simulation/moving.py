@@ -1,9 +1,9 @@
 """An operator moves a site below another parent, while all controllers on its path write there, and links are cut.
 
-Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the source writes again. The leader has all
-that the source's controller has written. Each value in the source has a copy in the successor, also if it came late.
-The successor writes nothing before it has the copies, and its nodes live there. Each former parent confirms the end,
-and nothing that it writes after that is copied.
+Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the source writes again. The coordinator has
+all that the source's controller has written. Each value in the source has a copy in the successor, also if it came
+late. The successor writes nothing before it has the copies, and its nodes live there. Each former parent confirms the
+end, and nothing that it writes after that is copied.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Moving:
         self._world = world = fleet.world
         self._source, self._parent = world.chance.choice(choices(fleet))
         above_both = [c for c in self._path(self._source)[1:] if c in self._path(self._parent)]
-        self._leader = above_both[0] if world.happens(0.8) else above_both[-1]
+        self._coordinator = above_both[0] if world.happens(0.8) else above_both[-1]
         self._domain = f"d{len(fleet.controllers)}"
         self._is_ordered = False
         self._successor: Controller | None = None
@@ -87,32 +87,34 @@ class Moving:
                     source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
                 )
                 moves.order(proposal, move)
-                self._world.trace(f"{self._leader.name} orders the move of {source} below {parent}")
+                self._world.trace(
+                    f"{self._coordinator.name} orders the move of {source} below {parent}"
+                )
 
         def answer(value: None, error: Exception | None) -> None:
             self._is_ordered = error is None
             if error is not None:
                 self._world.after(100, self._order)
 
-        if self._leader.master is None:
+        if self._coordinator.leader is None:
             self._world.after(100, self._order)
         else:
-            self._leader.master.submit(draft, answer)
+            self._coordinator.leader.submit(draft, answer)
 
     def _cancel(self) -> None:
         def draft(proposal: Proposal) -> None:
             for move in moves.led_moves(proposal.state):
                 moves.advance(proposal, move, Trigger.CANCEL)
 
-        if self._leader.master is not None:
-            self._leader.master.submit(draft, _ignore)
+        if self._coordinator.leader is not None:
+            self._coordinator.leader.submit(draft, _ignore)
 
     def _write(self) -> None:
         chance = self._world.chance
         writers = [self._source, *self._path(self._source)]
         writer = chance.choice([*writers, self._successor] if self._successor else writers)
-        if writer.master is not None and not writer.has_left:
-            writer.master.submit(partial(self._draft, writer), self._note)
+        if writer.leader is not None and not writer.has_left:
+            writer.leader.submit(partial(self._draft, writer), self._note)
 
     def _draft(self, writer: Controller, proposal: Proposal) -> list[tuple[Key, Write]]:
         """Drafts a client's write or a report, like a controller that takes the domain for alive."""
@@ -127,9 +129,9 @@ class Moving:
             self._intrusions += written or ()
 
         for writer in self._path(self._source)[1:] if self._successor else ():
-            if writer not in self._path(self._parent) and writer.master is not None:
+            if writer not in self._path(self._parent) and writer.leader is not None:
                 for _ in range(self._world.between(1, 5)):
-                    writer.master.submit(partial(self._draft_in, self._source.domain, writer), note)
+                    writer.leader.submit(partial(self._draft_in, self._source.domain, writer), note)
 
     def _draft_in(
         self, domain: str, writer: Controller, proposal: Proposal
@@ -174,7 +176,7 @@ class Moving:
         """Does what is due about the move after a commit, or after an election."""
         state, me = replica.state, replica.controller
         for move in known_moves(state):
-            if me is self._leader:
+            if me is self._coordinator:
                 self._lead(replica, move)
             if moves.owes_end(state, move, me.domain):
                 replica.submit(partial(moves.state_end, move=move), _ignore)
@@ -229,7 +231,7 @@ class Moving:
 
     def check(self) -> None:
         """Raises `InvariantViolated`."""
-        state = _state(self._leader)
+        state = _state(self._coordinator)
         if not (self._is_ordered or known_moves(state)):
             return  # The order was lost with its replica, and never answered.
         [move] = known_moves(state)
@@ -249,11 +251,11 @@ class Moving:
                 stream.origin.controller == self._source.name
                 and state.received(stream) < held.applied
             ):
-                _fail(f"{self._leader.name} lacks the end of {stream}")
+                _fail(f"{self._coordinator.name} lacks the end of {stream}")
         there = _state(self._successor)
         for key, write in self._acknowledged:
             if not _has(state, key, write):
-                _fail(f"{self._leader.name} lacks {key} of {write.dot}")
+                _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
             if key.aspect == PLACEMENT:
                 home = home_of(there, key.subject)
                 if home is None or home.domain != self._domain:
@@ -264,8 +266,8 @@ class Moving:
     def check_intrusions(self) -> None:
         """Raises `InvariantViolated`."""
         for key, write in self._intrusions:
-            if not _has(_state(self._leader), key, write):
-                _fail(f"{self._leader.name} lacks {key} of {write.dot}")
+            if not _has(_state(self._coordinator), key, write):
+                _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
             if self._copies(key, write):
                 _fail(f"{key} of {write.dot} was copied after its writer's end")
 
@@ -279,9 +281,9 @@ class Moving:
             and each.body() == value.body()
         ]
 
-    def _check_copies(self, key: Key, leader: State, successor: State) -> None:
+    def _check_copies(self, key: Key, coordinator: State, successor: State) -> None:
         new_key = self._new(key)
-        for value in leader.siblings(key):
+        for value in coordinator.siblings(key):
             copies = self._copies(key, value)
             if len(copies) != 1 or not _has(successor, new_key, copies[0]):
                 _fail(f"{key} of {value.dot} has {len(copies)} copies, or the successor lacks it")
@@ -299,7 +301,7 @@ class Moving:
 
 def _lead_in_phase(move: DomainMove, proposal: Proposal) -> None:
     if moves.current(proposal.state, move).phase == move.phase:
-        moves.lead(proposal, move)
+        moves.coordinate(proposal, move)
 
 
 def _carry(subject: str, proposal: Proposal) -> None:
@@ -314,8 +316,8 @@ def _has(state: State, key: Key, write: Write) -> bool:
 
 
 def _state(controller: Controller) -> State:
-    assert controller.master is not None
-    return controller.master.state
+    assert controller.leader is not None
+    return controller.leader.state
 
 
 def _ignore(value: Any, error: Exception | None) -> None:

@@ -64,8 +64,8 @@ class Namesakes:
 
     def _submit(self, step: Callable[[Controller, Proposal], None]) -> None:
         controller = self._world.chance.choice(self._fleet.controllers)
-        if controller.master is not None:
-            controller.master.submit(partial(step, controller), lambda value, error: None)
+        if controller.leader is not None:
+            controller.leader.submit(partial(step, controller), lambda value, error: None)
 
     def _declare(self, controller: Controller, proposal: Proposal) -> None:
         world, state = self._world, proposal.state
@@ -138,7 +138,7 @@ class Namesakes:
 
     def check(self) -> None:
         """Raises `InvariantViolated`. A restore can make a controller forget the owner, and choose another."""
-        states = {c.name: c.master.state for c in self._fleet.controllers if c.master is not None}
+        states = {c.name: c.leader.state for c in self._fleet.controllers if c.leader is not None}
         figures = self._fleet.history.figures
         root = states[self._fleet.root.name]
         figures.clashes += sum(1 for _ in root.subjects_everywhere("names"))

@@ -49,8 +49,8 @@ RETRY_MS = 100
 LEASE_NOTICE_MS = 400
 
 
-class NotMaster(Exception):
-    """This replica is not master, or lost the mastership while the request waited. The outcome is unknown."""
+class NotLeader(Exception):
+    """This replica is not leader, or lost the leadership while the request waited. The outcome is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class NoRoom(Exception):
 
 
 class Replica:
-    """A process that can crash, pause, and lose the mastership without noticing."""
+    """A process that can crash, pause, and lose the leadership without noticing."""
 
     def __init__(self, controller: Controller, number: int) -> None:
         self.controller = controller
@@ -74,7 +74,7 @@ class Replica:
         self.name = f"{controller.name}-{number}"
         self.alive = True
         self.paused = False
-        self.is_master = False
+        self.is_leader = False
         self.token = 0
         self.clock = HybridClock()
         self.endpoints: list[Endpoint] = []
@@ -126,7 +126,7 @@ class Replica:
         self.world.trace(f"{self.name} crashes")
         self.alive = self.paused = False
         self._life += 1
-        self._lose_mastership()
+        self._lose_leadership()
         self._stalled.clear()
         for endpoint in self.endpoints:
             endpoint.open = False
@@ -158,37 +158,37 @@ class Replica:
 
     def _mind_lease(self) -> None:
         """Makes sure that a replica notices its expired lease, even if it has nothing to write."""
-        if self.is_master and self.token != self.controller.log.token:
+        if self.is_leader and self.token != self.controller.log.token:
             self.step_down()
 
-    def become_master(self) -> None:
+    def become_leader(self) -> None:
         """It was elected: it reads the whole log, and takes its clock from there."""
-        if self.is_master:
-            self.step_down()  # It was paused at the end of its last mastership, so its sessions have ended.
+        if self.is_leader:
+            self.step_down()  # It was paused at the end of its last leadership, so its sessions have ended.
         self.token = self.controller.log.elect()
         self._catch_up()
         self._settle()
         self.clock = HybridClock(self.state.clock)
         self._reappend()
-        self.is_master = True
-        self.world.trace(f"{self.name} is master with token {self.token}")
+        self.is_leader = True
+        self.world.trace(f"{self.name} is leader with token {self.token}")
         duties.perform(self, None)
 
     def step_down(self) -> None:
-        """The log refused a write, because another replica is master."""
+        """The log refused a write, because another replica is leader."""
         self.world.trace(f"{self.name} is fenced and steps down")
-        self._lose_mastership()
+        self._lose_leadership()
         for endpoint in list(self.endpoints):
-            endpoint.close("not the master any more")
+            endpoint.close("not the leader any more")
 
-    def _lose_mastership(self) -> None:
-        self.is_master = False
+    def _lose_leadership(self) -> None:
+        self.is_leader = False
         self._gathering = False
         self.in_flight = None
         waiting, self._waiting = self._waiting, deque()
         if self.alive:
             for _, answer in waiting:
-                answer(None, NotMaster())
+                answer(None, NotLeader())
 
     def _settle(self) -> None:
         """Rebuilds the state from the log until it no longer changes."""
@@ -213,7 +213,7 @@ class Replica:
             self.controller.elect()
 
     def follow(self) -> None:
-        """A standby reads what its master wrote."""
+        """A standby reads what its leader wrote."""
         self._catch_up()
         self._settle()
 
@@ -231,7 +231,7 @@ class Replica:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Returns whether this replica has read its whole log, and is still master."""
+        """Returns whether this replica has read its whole log, and is still leader."""
         log = self.controller.log
         return self.token == log.token and self.state.next_offset == len(log.commits)
 
@@ -261,8 +261,8 @@ class Replica:
 
     def submit(self, decide: Decide, answer: Answer) -> None:
         """Runs `decide` on the next proposal. Answers when its commit is durable and applied."""
-        if not self.is_master:
-            answer(None, NotMaster())
+        if not self.is_leader:
+            answer(None, NotLeader())
             return
         self._waiting.append((decide, answer))
         if self.in_flight is None and not self._gathering:
@@ -271,7 +271,7 @@ class Replica:
 
     def _commit_next(self) -> None:
         self._gathering = False
-        if not self._waiting or self.in_flight is not None or not self.is_master:
+        if not self._waiting or self.in_flight is not None or not self.is_leader:
             return
         proposal = self._proposal()
         gathered: list[tuple[Answer, Any]] = []
@@ -351,10 +351,10 @@ class Replica:
             gathered = self.in_flight[1]
             self.step_down()
             for answer, _ in gathered:
-                answer(None, NotMaster())
+                answer(None, NotLeader())
 
     def _no_room(self, built: Built) -> None:
-        """The log was full, and the mastership is unchanged: clients get an error, all others try again."""
+        """The log was full, and the leadership is unchanged: clients get an error, all others try again."""
         if self.in_flight is None or self.in_flight[0] is not built:
             return
         clients = {id(a) for a, value in self.in_flight[1] if isinstance(value, Decision)}
@@ -377,7 +377,7 @@ class Replica:
         applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
         if self.state.validity.needs_rebuild or self.controller.origin(self.state) != before:
             for answer, _ in gathered:
-                answer(None, NotMaster())
+                answer(None, NotLeader())
             self._begin_anew()
             return
         for answer, value in gathered:

@@ -31,8 +31,8 @@ class Retention:
         """Shortens a part of the log of one controller."""
         world = self._fleet.world
         controller: Controller = world.chance.choice(self._fleet.controllers)
-        master, log = controller.master, controller.log
-        if master is None or master.state.next_offset != len(log.commits):
+        leader, log = controller.leader, controller.log
+        if leader is None or leader.state.next_offset != len(log.commits):
             return
         now_ms = controller.wall_ms()
 
@@ -43,7 +43,7 @@ class Retention:
         # A replica that is behind reads a part of the log that is too new to be shortened.
         newest = min(r.state.next_offset for r in controller.replicas if r.alive)
         first, end = sorted(world.between(0, newest) for _ in range(2))
-        self.shorten(controller, master.state, first, end, is_old)
+        self.shorten(controller, leader.state, first, end, is_old)
 
     def shorten(
         self, controller: Controller, state: State, first: int, end: int, is_old: IsOld

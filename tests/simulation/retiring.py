@@ -35,8 +35,8 @@ class Retiring:
             fleet.contested if world.happens(0.6) else fleet.controllers[1:]
         )
         for above in self._above(child):
-            if above.master is not None:
-                above.master.submit(partial(self._write, child), lambda value, error: None)
+            if above.leader is not None:
+                above.leader.submit(partial(self._write, child), lambda value, error: None)
 
     def _write(self, child: Controller, proposal: Proposal) -> None:
         state = proposal.state
@@ -81,8 +81,8 @@ class Retiring:
 
 
 def _state(controller: Controller) -> ObservedState:
-    assert controller.master is not None
-    return controller.master.state
+    assert controller.leader is not None
+    return controller.leader.state
 
 
 def _fail(message: str) -> None:

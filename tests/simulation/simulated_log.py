@@ -33,7 +33,7 @@ class SimulatedLog:
         self.complete: list[event_pb2.Commit] = []
 
     def elect(self) -> int:
-        """Makes a new mastership. Earlier tokens are invalid from now on."""
+        """Makes a new leadership. Earlier tokens are invalid from now on."""
         self.token += 1
         return self.token
 

@@ -60,10 +60,10 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
 
 def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     """Returns the events that the root knows as dropped."""
-    assert fleet.root.master is not None
+    assert fleet.root.leader is not None
     [record] = [
         siblings[0].body()
-        for key, siblings in fleet.root.master.state.table.items()
+        for key, siblings in fleet.root.leader.state.table.items()
         if key.aspect == "dropped_events"
     ]
     return [(each.subject, each.aspect) for each in record.events]

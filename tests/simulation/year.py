@@ -1,5 +1,5 @@
 """A year in the life of one zone, below a region and the root: daily reports, a new configuration every month, links
-that are down for days, restarts, new masters, and a backup that is restored.
+that are down for days, restarts, new leaders, and a backup that is restored.
 
 Only a second of each day is simulated. In the rest nothing happens, but clocks go on, so history gets as old as in a
 real year. At the end of each month, all faults end, every invariant is checked, and old events are removed.
@@ -133,7 +133,7 @@ class Year:
         world.after(days * AWAKE_MS, network.clear, self._zone.number)
 
     def _restart(self) -> None:
-        """The zone's master dies, and its other replica takes over."""
+        """The zone's leader dies, and its other replica takes over."""
         self._faults.crash(self._zone)
 
     def _look_back(self, month: int) -> None:
@@ -143,10 +143,10 @@ class Year:
         self._world.trace(f"month {month} is over")
         invariants.check(self._fleet)
         for controller in self._fleet.controllers:
-            assert controller.master is not None
-            state = controller.master.state
+            assert controller.leader is not None
+            state = controller.leader.state
             for replica in controller.replicas:
-                if replica is not controller.master:
+                if replica is not controller.leader:
                     replica.follow()
             self._retention.shorten(controller, state, 0, state.next_offset, self._is_old)
             self._check_history(controller, state)

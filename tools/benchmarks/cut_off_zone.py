@@ -52,7 +52,7 @@ def cut_off(federation: LocalFederation, events: int) -> ZoneLogWriter:
 def start_zone(federation: LocalFederation) -> None:
     """Starts the zone with its long log."""
     federation.start_controller(ZONE)
-    federation.wait_for_master(ZONE, ZONE_START_TIMEOUT_S)
+    federation.wait_for_leader(ZONE, ZONE_START_TIMEOUT_S)
 
 
 async def _write(federation: LocalFederation, events: int) -> ZoneLogWriter:
@@ -88,7 +88,7 @@ def region_from_before(federation: LocalFederation) -> Iterator[None]:
     federation.start_etcd(REGION)
     federation.start_controller(REGION)
     try:
-        federation.wait_for_master(REGION)
+        federation.wait_for_leader(REGION)
         yield
     finally:
         federation.processes[f"{REGION}/r1"].stop()

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 from controller.config.file import load_config
-from controller.eventlog.port import Head, Log, MastershipLease
+from controller.eventlog.port import Head, LeadershipLease, Log
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
@@ -60,11 +60,11 @@ class FleetLogWriter:
         self._log = log
         self._clock = HybridClock(state.clock)
         self._head: Head | None = None
-        self._lease: MastershipLease | None = None
+        self._lease: LeadershipLease | None = None
         state.table.attach(_Forgotten())
 
     async def take(self) -> None:
-        """Reads the log, and becomes its master."""
+        """Reads the log, and becomes its leader."""
         self._head = await self._log.open(os.urandom(16))
         while commits := await self._log.read(self._state.next_offset, READ_BYTES):
             for offset, data in commits:
@@ -125,8 +125,8 @@ class FleetLogWriter:
     async def _append(self, proposal: Proposal) -> None:
         assert self._lease is not None
         assert self._head is not None
-        built = proposal.build(os.urandom(16), "r1", self._lease.mastership.token)
-        self._head = await self._log.append(self._lease.mastership, self._head, built.data)
+        built = proposal.build(os.urandom(16), "r1", self._lease.leadership.token)
+        self._head = await self._log.append(self._lease.leadership, self._head, built.data)
         self._state.apply(built.commit.offset, built.commit, built.prepared)
 
 

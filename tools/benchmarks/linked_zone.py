@@ -30,21 +30,21 @@ ASK_S = 0.25
 
 @dataclass(slots=True)
 class LinkedZone:
-    """A domain and its nodes. `master` is the number of the replica that is asked."""
+    """A domain and its nodes. `leader` is the number of the replica that is asked."""
 
     deployment: Deployment
     domain: str
     swarm: Swarm
-    master: int = 1
+    leader: int = 1
 
     def grow(self, size: int) -> bool:
         """Creates nodes until there are `size`, and connects them. Returns whether all are live."""
         added = self.swarm.grow(size)
-        self.deployment.wait_for_master(self.domain)
+        self.deployment.wait_for_leader(self.domain)
         for at in range(0, len(added), BATCH_ITEMS):
             items = map(creation, added[at : at + BATCH_ITEMS])
             request = node_pb2.BatchCreateNodesRequest(items=items)
-            reply = self.deployment.call(self.domain, request, self.master)
+            reply = self.deployment.call(self.domain, request, self.leader)
             check_batches([reply.SerializeToString()])
         began_s = time.monotonic()
         self.swarm.start(added, FIRST_CONTACTS)
@@ -80,7 +80,7 @@ class LinkedZone:
     def shown_live(self) -> int:
         """Returns how many nodes of the load generator the controller lists as LIVE."""
         request = node_pb2.ListNodesRequest(domain=self.domain, filter="mode = LIVE", page_size=1)
-        return int(self.deployment.call(self.domain, request, self.master).total_size)
+        return int(self.deployment.call(self.domain, request, self.leader).total_size)
 
     def check_reports(self, nodes: Sequence[int], at: str = "") -> None:
         """Raises `RuntimeError` unless all reports are acknowledged, and the log has those of some nodes once each.
@@ -96,7 +96,7 @@ class LinkedZone:
                 aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY],
                 page_size=1000,
             )
-            events = self.deployment.call(at or self.domain, request, self.master).events
+            events = self.deployment.call(at or self.domain, request, self.leader).events
             found = sorted(event.report_sequence for event in events)
             if found != list(range(1, self.swarm.reports_of(number) + 1)):
                 raise RuntimeError(f"the log has the reports {found} of {request.name}")

@@ -28,7 +28,7 @@ def recorded_fleet(nodes: int) -> Iterator[Deployment]:
         deployment.start_all()
         give_fleet(deployment, DOMAIN, fleet(nodes, int(time.time())))
         process = deployment.start_controller(DOMAIN)
-        deployment.wait_for_master(DOMAIN, START_TIMEOUT_S)
+        deployment.wait_for_leader(DOMAIN, START_TIMEOUT_S)
         if (listed := count_nodes(deployment)) != nodes:
             raise RuntimeError(f"the controller lists {listed} nodes, not {nodes}")
         say(f"process {process.pid} lists {nodes} nodes after {time.monotonic() - began_s:.0f} s")

@@ -52,7 +52,7 @@ def run() -> dict[str, Any]:
 def _start(federation: LocalFederation) -> float:
     began_s = time.perf_counter()
     federation.start_controller(DOMAIN)
-    federation.wait_for_master(DOMAIN, START_TIMEOUT_S)
+    federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
     wait_until_read(federation.address(DOMAIN), NODES)
     return time.perf_counter() - began_s
 

@@ -125,7 +125,7 @@ class _Twins:
         """Creates the federation, and writes the fleet into the log of the stopped controller."""
         federation = self._federation
         federation.start_all()
-        federation.wait_for_master(DOMAIN)
+        federation.wait_for_leader(DOMAIN)
         began_s = time.perf_counter()
         events = give_fleet(federation, DOMAIN, fleet(self._nodes, self._now_s))
         self._further["events"] = events
@@ -136,7 +136,7 @@ class _Twins:
         began_s = time.perf_counter()
         self._federation.start_controller(DOMAIN)
         self._plain.take_facts(fleet(self._nodes, self._now_s))
-        self._federation.wait_for_master(DOMAIN, START_TIMEOUT_S)
+        self._federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
         self._further["replay_s"] = rounded(time.perf_counter() - began_s)
         say(f"twins: replayed in {self._further['replay_s']} s")
         self._wait_until_read()
@@ -148,8 +148,8 @@ class _Twins:
         """The second start, with the store. Returns the seconds until an overview and a page are complete."""
         began_s = time.perf_counter()
         self._federation.start_controller(DOMAIN)
-        self._federation.wait_for_master(DOMAIN, START_TIMEOUT_S)
-        self._further["master_after_s"] = rounded(time.perf_counter() - began_s)
+        self._federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
+        self._further["leader_after_s"] = rounded(time.perf_counter() - began_s)
         self._wait_until_read()
         taken_s = time.perf_counter() - began_s
         self._further["resident_mib_at_start"] = self._memory_mib()["VmRSS"]

@@ -4,7 +4,7 @@
 
 - `reports`: all nodes but a fiftieth lose their links, make seven reports each, and dial at the same moment.
 - `kill`: the only replica that runs is killed, and started again at once.
-- `failover`: the master is killed, and a standby takes over.
+- `failover`: the leader is killed, and a standby takes over.
 - `idle`: the nodes send only heartbeats.
 
 One zone grows during a run of all parts: a tenth of the nodes return, a fifth is idle, and then all do both. Chosen
@@ -50,8 +50,8 @@ WAIT_S = 120.0
 
 DOMAIN = "global"
 
-#: A replica logs this whenever it becomes the master.
-_ACQUIRED = "acquired mastership"
+#: A replica logs this whenever it becomes the leader.
+_ACQUIRED = "acquired leadership"
 
 Figures = dict[str, float]
 
@@ -71,7 +71,7 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
             zone.linked.grow(size)
             for part in chosen:
                 time.sleep(REST_S)
-                say(f"zone: {part} with {size} nodes; the master is process {zone.master.pid}")
+                say(f"zone: {part} with {size} nodes; the leader is process {zone.leader.pid}")
                 found = {f"{part}_{size}_{k}": v for k, v in getattr(zone, part)().items()}
                 say(f"zone: {found}")
                 figures |= found
@@ -87,11 +87,11 @@ class _Zone:
         self.linked = LinkedZone(deployment, DOMAIN, swarm)
         deployment.start_etcd(DOMAIN)
         deployment.start_controller(DOMAIN)
-        deployment.wait_for_master(DOMAIN)
+        deployment.wait_for_leader(DOMAIN)
 
     @property
-    def master(self) -> RunningProcess:
-        return self._deployment.controller(DOMAIN, self.linked.master)
+    def leader(self) -> RunningProcess:
+        return self._deployment.controller(DOMAIN, self.linked.leader)
 
     def reports(self) -> Figures:
         swarm = self._swarm
@@ -102,72 +102,72 @@ class _Zone:
         swarm.report_states(away, REPORTS * len(away))
         swarm.wait(lambda now: now.reports == swarm.ordered_reports, WAIT_S)
         time.sleep(REST_S)
-        figures = self._measure_return(time.monotonic(), self._masterships(), starting=away)
+        figures = self._measure_return(time.monotonic(), self._leaderships(), starting=away)
         if figures["live"] == swarm.size:
             self.linked.check_reports(away)
         return {"nodes_per_s": max(0, figures["live"] - staying) / figures["s"], **figures}
 
     def kill(self) -> Figures:
-        began_s, masterships = self._kill_master()
-        self._deployment.start_controller(DOMAIN, self.linked.master)
-        return self._measure_return(began_s, masterships + 1)
+        began_s, leaderships = self._kill_leader()
+        self._deployment.start_controller(DOMAIN, self.linked.leader)
+        return self._measure_return(began_s, leaderships + 1)
 
     def failover(self) -> Figures:
-        deployment, standby = self._deployment, 3 - self.linked.master
+        deployment, standby = self._deployment, 3 - self.linked.leader
         deployment.start_controller(DOMAIN, standby)
-        written = self._applied_offset(self.linked.master)
+        written = self._applied_offset(self.linked.leader)
         wait_until(lambda: self._applied_offset(standby) >= max(1, written), "a standby", WAIT_S)
         self._swarm.point_at(*deployment.addresses(DOMAIN))
         time.sleep(REST_S)
-        began_s, masterships = self._kill_master()
-        self.linked.master = standby
-        figures = self._measure_return(began_s, masterships + 1)
+        began_s, leaderships = self._kill_leader()
+        self.linked.leader = standby
+        figures = self._measure_return(began_s, leaderships + 1)
         self._swarm.point_at(deployment.address(DOMAIN, standby))
         return figures
 
     def idle(self) -> Figures:
         before = self._swarm.counters()
         duration_s = self._swarm.whole_intervals_s(IDLE_S)
-        (cores,) = used_cores([self.master], duration_s)
+        (cores,) = used_cores([self.leader], duration_s)
         after = self._swarm.counters()
         return {
             "cores": cores,
             "live": min(before.live, after.live),
             "lost_links": after.lost_links - before.lost_links,
             "heartbeats_per_s": (after.heartbeats - before.heartbeats) / duration_s,
-            "resident_mib": resident_mib(self.master.pid),
+            "resident_mib": resident_mib(self.leader.pid),
         }
 
-    def _kill_master(self) -> tuple[float, int]:
-        """Returns the time of the kill, and the number of masterships until then."""
+    def _kill_leader(self) -> tuple[float, int]:
+        """Returns the time of the kill, and the number of leaderships until then."""
         began_s = time.monotonic()
-        self.master.kill()
+        self.leader.kill()
         self._swarm.wait(lambda now: not now.live, WAIT_S)
-        return began_s, self._masterships()
+        return began_s, self._leaderships()
 
     def _measure_return(
-        self, began_s: float, expected_masterships: int, starting: range = range(0)
+        self, began_s: float, expected_leaderships: int, starting: range = range(0)
     ) -> Figures:
-        before, before_cpu_s = self._swarm.counters(), cpu_s(self.master)
+        before, before_cpu_s = self._swarm.counters(), cpu_s(self.leader)
         self._swarm.start(starting)
         is_linked = self.linked.wait_until_linked(began_s)
         linked_s = time.monotonic() - began_s
         is_shown = is_linked and self.linked.wait_until_shown_live(began_s)
         after = self._swarm.counters()
         live = self.linked.shown_live() if is_linked and not is_shown else after.live
-        if live and self._masterships() < max(1, expected_masterships):
+        if live and self._leaderships() < max(1, expected_leaderships):
             raise RuntimeError(f"the controller no longer logs {_ACQUIRED!r}")
         return {
             "s": time.monotonic() - began_s,
             "live": min(live, after.live),
             "linked_s": linked_s,
-            "cpu_s": cpu_s(self.master) - before_cpu_s,
+            "cpu_s": cpu_s(self.leader) - before_cpu_s,
             "dials": after.dials - before.dials,
             "lost_links": after.lost_links - before.lost_links,
-            "lost_masterships": max(0, self._masterships() - expected_masterships),
+            "lost_leaderships": max(0, self._leaderships() - expected_leaderships),
         }
 
-    def _masterships(self) -> int:
+    def _leaderships(self) -> int:
         logs = self._deployment.directory.glob(f"{DOMAIN}-r*.log")
         return sum(log.read_text().count(_ACQUIRED) for log in logs)
 

@@ -40,7 +40,7 @@ class Clients:
         self._channel.close()
 
     def wait_until_connected(self) -> None:
-        """Waits until somebody listens at the address. A standby may start after its master serves."""
+        """Waits until somebody listens at the address. A standby may start after its leader serves."""
         grpc.channel_ready_future(self._channel).result(DEADLINE_S)
 
     def create_policy(self, domain: str, policy: str, version: str, **fields: Any) -> Any:

@@ -180,7 +180,7 @@ class LocalFederation(LocalLayout):
             f"enroll/{name}",
             *("souverix.node.main", "enroll", f"--node={name}", f"--tls={tls}"),
             f"--token={self._create_token(domain, spec)}",
-            f"--controller={self.enrollment_address(domain, self.wait_for_master(domain))}",
+            f"--controller={self.enrollment_address(domain, self.wait_for_leader(domain))}",
         )
         return tls
 
@@ -222,7 +222,7 @@ class LocalFederation(LocalLayout):
             for replica in range(1, plan.replicas + 1):
                 self.start_controller(plan.domain, replica)
         for plan in self.plans:
-            self.wait_for_master(plan.domain)
+            self.wait_for_leader(plan.domain)
             if not plan.air_gapped:
                 for replica in range(1, plan.replicas + 1):
                     self.wait_for_authority(plan.domain, replica=replica)
@@ -316,7 +316,7 @@ class LocalFederation(LocalLayout):
 
     def create_nodes(self, domain: str, nodes: Sequence[str], spec: node_pb2.NodeSpec) -> None:
         """Creates nodes as an operator. Call it before their agents start, to give them tags or labels."""
-        with self.channel(domain, self.wait_for_master(domain)) as channel:
+        with self.channel(domain, self.wait_for_leader(domain)) as channel:
             stub = node_pb2_grpc.NodeServiceStub(channel)
             for node in nodes:
                 request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec)
@@ -414,10 +414,10 @@ class LocalFederation(LocalLayout):
             self.address(domain, replica), (), self.client_tls(domain, user)
         )
 
-    def wait_for_master(self, domain: str, timeout_s: float = START_TIMEOUT_S) -> int:
-        """Waits until one replica is master, and returns its number. Raises `TimeoutError`.
+    def wait_for_leader(self, domain: str, timeout_s: float = START_TIMEOUT_S) -> int:
+        """Waits until one replica is leader, and returns its number. Raises `TimeoutError`.
 
-        The root's master must also have written the genesis, because it refuses writes until then.
+        The root's leader must also have written the genesis, because it refuses writes until then.
         """
         deadline = time.monotonic() + timeout_s
         is_root = not self.plan(domain).parent
@@ -427,11 +427,11 @@ class LocalFederation(LocalLayout):
                 if running is None or running.process.poll() is not None:
                     continue
                 status = self.status(domain, replica)
-                is_master = status is not None and status.leader
-                if is_master and (not is_root or self._knows_authority(domain, replica)):
+                is_leader = status is not None and status.leader
+                if is_leader and (not is_root or self._knows_authority(domain, replica)):
                     return replica
             time.sleep(0.05)
-        raise TimeoutError(f"no replica of {domain} became master; {self.last_lines(domain)}")
+        raise TimeoutError(f"no replica of {domain} became leader; {self.last_lines(domain)}")
 
     def wait_for_authority(
         self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int | None = None

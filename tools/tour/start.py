@@ -36,8 +36,8 @@ async def start(stage: Stage) -> str:
     replicas = sum(plan.replicas for plan in TREE)
     etcds = sum(plan.log == "etcd" for plan in TREE)
     stage.display.say(f"{etcds} etcds, {replicas} controller replicas started")
-    _, took_s = await stage.until("controllers serve", lambda: _masters(stage))
-    stage.display.happened(f"{len(TREE)} controllers serve, each with a master", took_s)
+    _, took_s = await stage.until("controllers serve", lambda: _leaders(stage))
+    stage.display.happened(f"{len(TREE)} controllers serve, each with a leader", took_s)
     _, took_s = await stage.until("the tree is level", lambda: _level(stage))
     stage.display.happened(
         f"every link is level, every domain has its place; {ISLAND} has no link", took_s
@@ -58,7 +58,7 @@ async def start(stage: Stage) -> str:
     return f"{len(LINKED)} links level, {NODES} nodes visible at global"
 
 
-async def _masters(stage: Stage) -> Seen[bool]:
+async def _leaders(stage: Stage) -> Seen[bool]:
     found = 0
     for plan in TREE:
         # Roles are given later. Until then, only the administrators in the controllers' configuration may call.
@@ -71,7 +71,7 @@ async def _masters(stage: Stage) -> Seen[bool]:
         complete = len(statuses) == plan.replicas
         found += complete and any(status.leader for status in statuses)
     done = True if found == len(TREE) else None
-    return Seen(f"masters elected {found}/{len(TREE)}", done, found / len(TREE))
+    return Seen(f"leaders elected {found}/{len(TREE)}", done, found / len(TREE))
 
 
 async def _level(stage: Stage) -> Seen[bool]:

@@ -17,7 +17,7 @@ from tools.tour.reconciliation import heal_and_converge
 from tools.tour.rolling_out import roll_out
 from tools.tour.stage import Stage, StepFailed
 from tools.tour.start import start
-from tools.tour.takeover import kill_the_master
+from tools.tour.takeover import kill_the_leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ STEPS: Sequence[Step] = (
     Step(
         "Failover",
         "The leader of region a is killed while clients write. The second replica takes over.",
-        kill_the_master,
+        kill_the_leader,
     ),
     Step(
         "Rollout",

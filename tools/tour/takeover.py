@@ -1,4 +1,4 @@
-"""Step: the master of region a is killed while clients write; the second replica takes over."""
+"""Step: the leader of region a is killed while clients write; the second replica takes over."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tools.tour.stage import GLOBAL, REGION_A, WAIT_S, Seen, Stage, expect, new_
 #: Number of clients that write at the same time, each its own policy.
 WRITERS = 4
 
-#: Acknowledged writes of each client before the master is killed, and after the take-over.
+#: Acknowledged writes of each client before the leader is killed, and after the take-over.
 WRITES_BEFORE = 25
 WRITES_AFTER = 25
 
@@ -81,8 +81,8 @@ class Writer:
         self.acknowledged.append(request_id)
 
 
-async def kill_the_master(stage: Stage) -> str:
-    """Kills the master while clients write, and checks afterwards that every acknowledged write exists."""
+async def kill_the_leader(stage: Stage) -> str:
+    """Kills the leader while clients write, and checks afterwards that every acknowledged write exists."""
     names = [f"counter-{number}" for number in range(1, WRITERS + 1)]
     writers = [
         Writer(stage.client(REGION_A, f"user:writer-{number}"), name)
@@ -118,20 +118,20 @@ async def kill_the_master(stage: Stage) -> str:
 async def _kill_under_writes(
     stage: Stage, writers: list[Writer], tasks: list[asyncio.Task[None]]
 ) -> tuple[int, float]:
-    """Kills the master and waits for the take-over.
+    """Kills the leader and waits for the take-over.
 
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
     """
     await stage.until("writes", lambda: _acknowledged(writers, tasks, WRITES_BEFORE))
-    master = (await stage.until("the master of region a", lambda: _master(stage)))[0]
-    stage.display.happened(f"{WRITERS} clients write; the master is replica r{master}")
+    leader = (await stage.until("the leader of region a", lambda: _leader(stage)))[0]
+    stage.display.happened(f"{WRITERS} clients write; the leader is replica r{leader}")
     federation = stage.federation
-    process = federation.processes.pop(f"{REGION_A}/r{master}")
+    process = federation.processes.pop(f"{REGION_A}/r{leader}")
     killed_s = time.monotonic()
     process.kill()
     stage.display.happened(f"kill -9 {process.pid}, in the middle of the writes")
-    successor = 3 - master
-    await stage.until("the other replica takes over", lambda: _is_master(stage, successor))
+    successor = 3 - leader
+    await stage.until("the other replica takes over", lambda: _is_leader(stage, successor))
     seen = [len(writer.acknowledged) for writer in writers]
     wanted = max(seen) + WRITES_AFTER
     await stage.until("writes", lambda: _acknowledged(writers, tasks, wanted))
@@ -140,7 +140,7 @@ async def _kill_under_writes(
         f"r{successor} has taken over; no client waited longer than {duration(gap_s)} for an answer",
         time.monotonic() - killed_s,
     )
-    return master, gap_s
+    return leader, gap_s
 
 
 async def _acknowledged(
@@ -154,16 +154,16 @@ async def _acknowledged(
     return Seen(f"{total} writes acknowledged", True if least >= wanted else None)
 
 
-async def _master(stage: Stage) -> Seen[int]:
+async def _leader(stage: Stage) -> Seen[int]:
     for number in (1, 2):
         if (await status_of(stage.replica(REGION_A, number))).leader:
             return Seen(f"r{number}", number)
-    return Seen("no replica is master")
+    return Seen("no replica is leader")
 
 
-async def _is_master(stage: Stage, number: int) -> Seen[bool]:
+async def _is_leader(stage: Stage, number: int) -> Seen[bool]:
     status = await status_of(stage.replica(REGION_A, number))
-    return Seen(f"r{number} waits until the lease of the dead master ends", status.leader or None)
+    return Seen(f"r{number} waits until the lease of the dead leader ends", status.leader or None)
 
 
 async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
@@ -192,14 +192,14 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
 
 
 async def _back_to_two(stage: Stage) -> None:
-    """Waits until the killed replica is a standby again, and every child of the region is linked to the new master."""
+    """Waits until the killed replica is a standby again, and every child of the region is linked to the new leader."""
 
     async def standing() -> Seen[bool]:
         statuses = [await status_of(stage.replica(REGION_A, number)) for number in (1, 2)]
         links = (await peers_of(stage.client(REGION_A))).values()
         live = sum(peer.state == controller_pb2.PEER_STATE_LIVE for peer in links)
-        masters = sum(status.leader for status in statuses)
-        done = masters == 1 and live == len(links)
+        leaders = sum(status.leader for status in statuses)
+        done = leaders == 1 and live == len(links)
         return Seen(f"{live}/{len(links)} links of {REGION_A} live", done or None)
 
     _, took_s = await stage.until("the region is whole again", standing)

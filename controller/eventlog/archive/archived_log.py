@@ -33,9 +33,9 @@ from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable, 
 from controller.eventlog.port import (
     CommitAt,
     Head,
+    Leadership,
+    LeadershipLease,
     Log,
-    Mastership,
-    MastershipLease,
     Space,
     StoredLog,
 )
@@ -141,13 +141,13 @@ class ArchivedLog:
         """Implements Log.head."""
         return await self.store.head()
 
-    async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises LogUnavailable if the log has reached its limit."""
         if self._is_full:
             raise LogUnavailable(
                 "the log uses all the disk space that it may: raise history.max_gib, or keep less history"
             )
-        return await self.store.append(mastership, expected, commit)
+        return await self.store.append(leadership, expected, commit)
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
         """Implements Log.read. A result never crosses the start."""
@@ -190,17 +190,17 @@ class ArchivedLog:
             except Trimmed:
                 self._start = await self.store.start()
 
-    async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
         """Implements Log.campaign."""
         return await self.store.campaign(candidate, ttl_s)
 
-    async def current_master(self) -> str | None:
-        """Implements Log.current_master."""
-        return await self.store.current_master()
+    async def current_leader(self) -> str | None:
+        """Implements Log.current_leader."""
+        return await self.store.current_leader()
 
-    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
+    async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
-        await self.store.put_record(mastership, name, record)
+        await self.store.put_record(leadership, name, record)
 
     async def get_record(self, name: str) -> bytes:
         """Implements Log.get_record."""
@@ -279,7 +279,7 @@ class ArchivedLog:
         self.directory.write(segment, commits)
         return segment
 
-    async def trim(self, mastership: Mastership, segment: Segment) -> None:
+    async def trim(self, leadership: Leadership, segment: Segment) -> None:
         """Drop the commits of a segment from the store, after the segment is verified again.
 
         It must be the first segment of `in_both`. Raises what StoredLog.trim raises, OSError, LogCorrupt.
@@ -290,7 +290,7 @@ class ArchivedLog:
                 f"the log does not continue from {self.directory.file_of(segment)}: it belongs to another history"
             )
         start = Head(segment.end, segment.hash_after, segment.nonce)
-        await self.store.trim(mastership, self._start, start)
+        await self.store.trim(leadership, self._start, start)
         self._start = start
 
     async def note_archived(self, replica: str) -> None:
@@ -421,7 +421,7 @@ class ArchivedLog:
         try:
             newest = await self._newest(on_disk)
         except Trimmed:
-            # Only the master trims, and rarely: one retry is enough.
+            # Only the leader trims, and rarely: one retry is enough.
             self._start = await self.store.start()
             newest = await self._newest(on_disk)
         on_disk.sort(key=lambda segment: segment.level)

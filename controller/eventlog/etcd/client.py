@@ -111,7 +111,7 @@ class Etcd(Connection):
         )
 
     async def status(self) -> pb.StatusResponse:
-        """Return version, size, leader and alarms of the member that answers. Raises EtcdUnavailable."""
+        """Return version, size, etcd leader and alarms of the member that answers. Raises EtcdUnavailable."""
         return await self.call(
             lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
         )

@@ -128,7 +128,7 @@ class Connection:
 
     @property
     def metadata(self) -> Metadata:
-        """Metadata for each call: our token, and a flag that makes a member without a leader refuse the call."""
+        """Metadata for each call: our token, and a flag that makes a member without an etcd leader refuse the call."""
         if self._token is None:
             return (("hasleader", "true"),)
         return (("hasleader", "true"), ("token", self._token))

@@ -96,8 +96,8 @@ class AccessChecks(Part):
         proof = current_identity()
         grants = self._authorizer.grants().of(self._authorizer.principal_of(caller))
         standby = link = None
-        if not self._replica.is_master:
-            standby = access_pb2.Standby(master_address=await self._replica.master_hint.address())
+        if not self._replica.is_leader:
+            standby = access_pb2.Standby(leader_address=await self._replica.leader_hint.address())
         elif isinstance(proof, ClientIdentity):
             link = check_link(self._replica, proof.identity)
         return access_pb2.WhoAmIResponse(

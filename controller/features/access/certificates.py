@@ -29,7 +29,7 @@ WARN_INTERVAL_S = 3600.0
 
 
 class CertificateReloader:
-    """Follows the certificate files while the process runs, on master and standby."""
+    """Follows the certificate files while the process runs, on leader and standby."""
 
     def __init__(
         self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]

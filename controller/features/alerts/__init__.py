@@ -22,5 +22,5 @@ def install(host: Host) -> None:
         exports += (Webhook(replica, host.get(AttentionFeed), each) for each in config.webhooks)
     for export in exports:
         supervised = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))
-        host.run_on_master(supervised, needs_signing_key=False)
+        host.run_on_leader(supervised, needs_signing_key=False)
         host.add_gauges(supervised.gauges)

@@ -31,7 +31,7 @@ class Export(Protocol):
 
 
 class SupervisedExport:
-    """One export, which is started again when it fails: no receiver may end a mastership."""
+    """One export, which is started again when it fails: no receiver may end a leadership."""
 
     def __init__(self, export: Export, errors: Instrument) -> None:
         self._export = export

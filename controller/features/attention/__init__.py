@@ -14,6 +14,6 @@ def install(host: Host) -> None:
     replica = host.replica
     feed = AttentionFeed(replica, host.links.peers, host.signals)
     host.run_always(feed)
-    host.run_on_master(MarkCleaner(replica, feed))
+    host.run_on_leader(MarkCleaner(replica, feed))
     host.serve(attention_pb2, AttentionService(replica, feed))
     host.add_gauges(feed.gauges)

@@ -293,6 +293,6 @@ class AttentionFeed:
         probes = (
             probe
             for probe in _PROBES
-            if probe.slow == slow and (self._replica.is_master or not probe.master_only)
+            if probe.slow == slow and (self._replica.is_leader or not probe.leader_only)
         )
         return CheckResult(tuple(condition for probe in probes for condition in probe.run(context)))

@@ -39,14 +39,14 @@ RunProbe = Callable[[ProbeContext], Iterable[Condition]]
 class Probe(NamedTuple):
     """See `probe`."""
 
-    master_only: bool
+    leader_only: bool
     slow: bool
     run: RunProbe
 
 
-def probe(*, master_only: bool = False, slow: bool = False) -> Callable[[RunProbe], Probe]:
+def probe(*, leader_only: bool = False, slow: bool = False) -> Callable[[RunProbe], Probe]:
     """Declares a probe. It runs every two seconds, or every thirty if it is `slow`, and must not block."""
-    return lambda run: Probe(master_only, slow, run)
+    return lambda run: Probe(leader_only, slow, run)
 
 
 def rough_extent(extent: float) -> float:

@@ -20,10 +20,10 @@ def install(host: Host) -> None:
     """Serves domains and availability, and records their history."""
     replica, peers = host.replica, host.links.peers
     lags, counts = LagRecorder(replica, peers), NodeCountRecorder(replica)
-    host.run_on_master(lags, needs_signing_key=False)
-    host.run_on_master(counts, needs_signing_key=False)
-    host.run_on_master(OutageRecorder(replica))
-    host.run_on_master(NameClashes(replica))
+    host.run_on_leader(lags, needs_signing_key=False)
+    host.run_on_leader(counts, needs_signing_key=False)
+    host.run_on_leader(OutageRecorder(replica))
+    host.run_on_leader(NameClashes(replica))
     host.run_always(SettingsReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts)
     host.serve(

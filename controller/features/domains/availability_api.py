@@ -110,7 +110,7 @@ class _Report:
         #: The next event of each of them, with its negative offset: a heap, the newest first.
         self._earlier: list[tuple[int, EventRef]] = []
         self._finished: list[availability_pb2.NodeAvailability] = []
-        #: By domain: when its controller had no master, so that nobody observed its nodes.
+        #: By domain: when its controller had no leader, so that nobody observed its nodes.
         self._unobserved: dict[str, list[tuple[int, int]]] = {}
 
     async def steps(self) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:

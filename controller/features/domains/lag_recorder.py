@@ -21,7 +21,7 @@ from federation.events.identifiers import is_valid_id
 #: Seconds between two measurements. So the largest values of a minute include short peaks.
 POLL_INTERVAL_S = 10.0
 
-#: How long a new master waits for a controller to connect, in seconds. Before that, it would count as behind since its
+#: How long a new leader waits for a controller to connect, in seconds. Before that, it would count as behind since its
 #: last event, which may be days old.
 CONNECTS_WITHIN_S = 60.0
 
@@ -38,9 +38,9 @@ class LagRecorder:
         self._replica = replica
         self._peers = peers
         self.history = LagHistory(replica.config.controller.data_dir / "lag")
-        #: The last measurement of each controller. Empty while this replica is not the master.
+        #: The last measurement of each controller. Empty while this replica is not the leader.
         self.latest: dict[str, Lag] = {}
-        #: When each controller was last in sync, as measured before this mastership, in seconds since the epoch.
+        #: When each controller was last in sync, as measured before this leadership, in seconds since the epoch.
         self._in_sync_s: dict[str, int] = {}
 
     async def run(self, journal: Journal) -> None:

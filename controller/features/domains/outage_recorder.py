@@ -1,6 +1,6 @@
-"""Records the times in which this controller had no master, because nobody recorded the connectivity of its nodes then.
+"""Records the times in which this controller had no leader, because nobody recorded the connectivity of its nodes then.
 
-Each master stores a heartbeat beside the log. The next one compares it with its own time.
+Each leader stores a heartbeat beside the log. The next one compares it with its own time.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class OutageRecorder:
         self._replica = replica
 
     async def run(self, journal: Journal) -> None:
-        """Records the outage before this mastership, if there was one. Then stores heartbeats until cancelled."""
+        """Records the outage before this leadership, if there was one. Then stores heartbeats until cancelled."""
         heartbeat = DurableRecord(self._replica.log, journal, "sign-of-life")
         last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:

@@ -27,11 +27,11 @@ def install(host: Host) -> None:
     renewals = None
     if issuer is not None and authenticator is not None:
         renewals = Renewals(replica, issuer, authenticator)
-        host.run_on_master(IssuedUserAudit(replica))
+        host.run_on_leader(IssuedUserAudit(replica))
         if host.config.listen.enrollment_address:
             children = ChildAdmission(replica, issuer, authenticator, host.links)
             users = UserAdmission(replica, issuer, authenticator)
-            host.run_on_master(users)
+            host.run_on_leader(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
             replicas = ReplicaAdmission(sources, issuer, authenticator)
             tpms = TpmEnrollments(

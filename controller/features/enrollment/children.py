@@ -97,7 +97,7 @@ class ChildAdmission:
 
     def is_in_sync(self, token: str) -> bool:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
-        self._replica.journal()  # Only the master has sessions.
+        self._replica.journal()  # Only the leader has sessions.
         record = tokens.required_record(
             self._replica.state, tokens.read(token), self._own_domain, _KIND
         )

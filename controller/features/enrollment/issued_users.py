@@ -32,7 +32,7 @@ def leave_for_audit(data_dir: Path, certificate: x509.Certificate) -> None:
 
 
 class IssuedUserAudit:
-    """Runs on the master. A crash between the entry and the removal of its file repeats the entry."""
+    """Runs on the leader. A crash between the entry and the removal of its file repeats the entry."""
 
     def __init__(self, replica: Replica) -> None:
         self._controller = replica.config.controller

@@ -64,7 +64,7 @@ def shared_etcd_of(replica: Replica) -> EtcdReplicas:
 
 
 class _Turn:
-    """The turn of one newcomer. Only the time for which it keeps the master waiting counts."""
+    """The turn of one newcomer. Only the time for which it keeps the leader waiting counts."""
 
     def __init__(self) -> None:
         #: From this monotonic time on, another one may begin.

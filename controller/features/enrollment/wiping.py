@@ -52,7 +52,7 @@ class Wipes(Part):
 
     def order(self, certificate: bytes) -> str:
         """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRefused`,
-        and `JournalClosed` on a replica that is not the master.
+        and `JournalClosed` on a replica that is not the leader.
         """
         self._replica.journal()
         departing = self._departing_node(self._replica.state, certificate)

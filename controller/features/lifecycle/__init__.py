@@ -11,7 +11,7 @@ from controller.rpc.host import Host
 
 def install(host: Host) -> None:
     """Runs the reconcilers of the lifecycle."""
-    host.run_on_master(MaintenanceExpiry(host.replica))
-    host.run_on_master(LifecycleReconciler(host.replica))
-    host.run_on_master(QuarantineReconciler(host.replica))
-    host.run_on_master(DecommissionReconciler(host.replica))
+    host.run_on_leader(MaintenanceExpiry(host.replica))
+    host.run_on_leader(LifecycleReconciler(host.replica))
+    host.run_on_leader(QuarantineReconciler(host.replica))
+    host.run_on_leader(DecommissionReconciler(host.replica))

@@ -1,7 +1,7 @@
 """Quarantines nodes that break the rules of their domain for too long.
 
 The rules are in `controller/fleet/lifecycle/quarantine.py`. How long a node has broken one is counted from when this
-master first saw it, in the columns of the read model.
+leader first saw it, in the columns of the read model.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class QuarantineReconciler(Reconciler[str]):
         self._rules: dict[str, domain_pb2.QuarantineRules] | None = None
 
     def begin(self) -> None:
-        """Resets the breach timers of an earlier mastership."""
+        """Resets the breach timers of an earlier leadership."""
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL)
 

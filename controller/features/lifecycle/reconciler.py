@@ -1,7 +1,7 @@
 """Moves nodes to their next lifecycle stage when the evidence supports it.
 
 The evidence is evaluated in `controller/fleet/lifecycle/evidence.py`. How long a node's health has supported a move is
-counted from the arrival of the first such report. A new master counts from the arrival of the last report.
+counted from the arrival of the first such report. A new leader counts from the arrival of the last report.
 """
 
 from __future__ import annotations

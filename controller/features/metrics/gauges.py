@@ -114,7 +114,7 @@ class Gauges:
             waiting, token = 0, 0
         yield catalogue.QUEUE_DEPTH, waiting
         yield catalogue.FENCING_TOKEN, token
-        yield catalogue.MASTERSHIP, int(self._replica.is_master)
+        yield catalogue.LEADERSHIP, int(self._replica.is_leader)
 
     def _storage_gauges(self) -> Iterator[GaugeValue]:
         with contextlib.suppress(OSError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.features.moves.api import MoveMethods
-from controller.features.moves.leader import MoveLeader
+from controller.features.moves.coordinator import MoveCoordinator
 from controller.features.moves.replies import MoveReplies
 from controller.features.moves.switch import Switch
 from controller.rpc.host import Host
@@ -14,6 +14,6 @@ def install(host: Host) -> None:
     """Serves moves, and takes this controller's part in them."""
     replica = host.replica
     host.serve(move_pb2, MoveMethods(replica))
-    host.run_on_master(MoveLeader(replica))
-    host.run_on_master(MoveReplies(replica, host.issuer))
+    host.run_on_leader(MoveCoordinator(replica))
+    host.run_on_leader(MoveReplies(replica, host.issuer))
     host.run_always(Switch(replica, host.issuer, host.blobs))

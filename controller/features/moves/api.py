@@ -58,7 +58,7 @@ class MoveMethods(Part):
             successor=check_id(request.successor, "successor"),
             principal=caller.principal,
             reason=request.reason,
-            leader=self._state.controller,
+            coordinator=self._state.controller,
         )
         check_id(controller_id_of(move.successor), "successor")
         check_text(request.reason, "reason")
@@ -116,7 +116,7 @@ class MoveMethods(Part):
     async def cancel_move(
         self, request: move_pb2.CancelMoveRequest, caller: Caller
     ) -> move_pb2.CancelMoveResponse:
-        """Gives a move up. Raises `WrongState` if it is too late, or if another controller leads it."""
+        """Gives a move up. Raises `WrongState` if it is too late, or if another controller coordinates it."""
 
         def cancel(proposal: Proposal, move: DomainMove) -> None:
             if Phase(move.phase) != Phase.CANCELLED:
@@ -128,7 +128,7 @@ class MoveMethods(Part):
     async def close_move(
         self, request: move_pb2.CloseMoveRequest, caller: Caller
     ) -> move_pb2.CloseMoveResponse:
-        """Ends all open writers. Raises `WrongState` if it is too early, or if another controller leads the move."""
+        """Ends all open writers. Raises `WrongState` if it is too early, or if the move has another coordinator."""
 
         def close(proposal: Proposal, move: DomainMove) -> None:
             if Phase(move.phase) != Phase.DONE:
@@ -145,12 +145,14 @@ class MoveMethods(Part):
     async def _change(
         self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]
     ) -> Any:
-        """Changes a move that this controller leads. Raises `NotFound`, `WrongState`."""
+        """Changes a move that this controller coordinates. Raises `NotFound`, `WrongState`."""
         move = self._required_move(request.domain, caller)
 
         def decide(context: WriteContext) -> None:
-            if move.leader != self._state.controller:
-                raise WrongState(f"{move.leader} leads this move; ask it", domain=move.source)
+            if move.coordinator != self._state.controller:
+                raise WrongState(
+                    f"{move.coordinator} coordinates this move; ask it", domain=move.source
+                )
             move.CopyFrom(moves.current(self._state, move))
             change(context.proposal, move)
 
@@ -181,7 +183,8 @@ class MoveMethods(Part):
     def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
         """Returns the last move from or to a domain that the caller may see.
 
-        One that has not ended comes first. One that is led below never hides one that binds, away from the domain.
+        One that has not ended comes first. One that is coordinated below never hides one that binds, away from the
+        domain.
         """
         sees = self._replica.authorizer.sees(caller)
         found = [
@@ -231,7 +234,8 @@ class MoveMethods(Part):
     def _check_ids(self, move: DomainMove) -> None:
         """Raises `AlreadyExists` if the successor's ids are taken, and `WrongState` if another move is in the way.
 
-        A move that is led below is not: if it is real, the source and the new parent take part in only one of the two.
+        A move that is coordinated below is not: if it is real, the source and the new parent take part in only one of
+        the two.
         """
         for other in known_moves(self._state):
             touches = {move.source, move.parent, move.successor} & {other.source, other.successor}
@@ -251,7 +255,7 @@ class MoveMethods(Part):
         state, freshness = self._state, freshness_of(self._replica)
         for domain in (move.source, move.parent):
             if freshness.reachable(domain) is False:
-                yield f"the controller of {domain} is not in sync with {move.leader}: wait for its link"
+                yield f"the controller of {domain} is not in sync with {move.coordinator}: wait for its link"
         if state.authority.records[move.source].sync.mode in _VISITING:
             yield f"{move.source} has no lasting link: set its sync to continuous for the move"
         found = list(obstacles(state, move.source, move.ancestor, self._own_domain, now_ms))

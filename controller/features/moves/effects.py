@@ -93,7 +93,7 @@ def effects(
                 yield f"{verb} from {domain}: {declared}"
     if count := _open_tokens(state, move.source, now_ms):
         yield f"not copied: {counted(count, 'unused join token')}; make new ones for {move.successor}"
-    yield f"not copied: the history of {move.source}, with its audit log; it stays readable at {move.leader}"
+    yield f"not copied: the history of {move.source}, with its audit log; it stays readable at {move.coordinator}"
     if move.authority:
         yield f"people with a certificate of {move.source} need one of {move.successor}"
 

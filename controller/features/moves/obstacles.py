@@ -1,4 +1,4 @@
-"""Finds what a move would lose or leave behind. Each sentence has its cure. The leader and the source both ask."""
+"""Finds what a move would lose or leave behind. Each sentence has its cure. The coordinator and the source both ask."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _IDLE = (*_ENDED, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_T
 
 
 def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
-    """Yields why a domain cannot move now. `ancestor` contains both parents, and `reader` is the leader's domain."""
+    """Yields why a domain cannot move now. `ancestor` contains both parents; `reader` is the coordinator's domain."""
     table = state.authority
     if below := [each for each in table.children_of(source) if is_known(state, each)]:
         yield (
@@ -63,13 +63,14 @@ def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int
 def arrivals(state: State, domain: str) -> Iterator[str]:
     """Yields an obstacle for each site that a domain has accepted as a child, and that is still on its way.
 
-    Only the domain's own controller asks. It knows the moves of all leaders, of which one may not believe the other.
+    Only the domain's own controller asks. It knows the moves of all coordinators, of which one may not believe the
+    other.
     """
     for move in moves_in(state, domain):
         is_accepted = move.parent == domain and reply_to(state, move, domain).HasField("offer")
         is_open = move.phase != move_pb2.MOVE_PHASE_CANCELLED
         if is_accepted and is_open and state.authority.path_of(move.successor) is None:
-            yield f"{move.source} is moving below {domain}: cancel that move at {move.leader}, or this one"
+            yield f"{move.source} is moving below {domain}: cancel that move at {move.coordinator}, or this one"
 
 
 def rotations(state: State, domain: str) -> Iterator[str]:

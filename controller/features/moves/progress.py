@@ -29,7 +29,7 @@ def move_message(state: State, move: DomainMove) -> move_pb2.Move:
         successor=move.successor,
         phase=move.phase,
         waiting_for=_waiting_for(state, move)[:MAX_TEXT_CHARACTERS],
-        controller=move.leader,
+        controller=move.coordinator,
         principal=move.principal[:MAX_TEXT_CHARACTERS],
         reason=move.reason[:MAX_TEXT_CHARACTERS],
         start_time=move.start_time,
@@ -71,8 +71,8 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
 
 def _waiting_for(state: State, move: DomainMove) -> str:
     match move.phase:
-        case Phase.ORDERED | Phase.OFFERED if move.leader == state.controller and not can_declare(
-            state, move
+        case Phase.ORDERED | Phase.OFFERED if (
+            move.coordinator == state.controller and not can_declare(state, move)
         ):
             return (
                 f"somebody to cancel it: the id {move.successor} is taken, or a domain is retired"

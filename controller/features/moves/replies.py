@@ -47,7 +47,7 @@ Answer = Callable[[Proposal], None]
 
 
 class MoveReplies(Reconciler[tuple[str, int]]):
-    """Each key is the leader and the `order_id` of a move."""
+    """Each key is the coordinator and the `order_id` of a move."""
 
     needs_recovery = True
 
@@ -64,7 +64,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     def begin(self) -> None:
         """Adds all moves."""
-        self.queue.add_all((move.leader, move.order_id) for move in known_moves(self.state))
+        self.queue.add_all((move.coordinator, move.order_id) for move in known_moves(self.state))
 
     def note(self, applied: Applied) -> None:
         """Adds all moves if one has changed."""
@@ -73,7 +73,9 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     async def reconcile(self, key: tuple[str, int]) -> Outcome:
         """See `Reconciler.reconcile`."""
-        move = next((m for m in known_moves(self.state) if (m.leader, m.order_id) == key), None)
+        move = next(
+            (m for m in known_moves(self.state) if (m.coordinator, m.order_id) == key), None
+        )
         if move is not None and moves.owes_end(self.state, move, self._domain):
             return partial(moves.state_end, move=move)
         if move is None or move.phase not in self._steps:
@@ -154,7 +156,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         return partial(moves.reply, move=move, answer=MoveReply(serves={}))
 
     def _obstacles(self, move: DomainMove, now_ms: int) -> list[str]:
-        reader = self.state.authority.domain_served_by(move.leader) or move.ancestor
+        reader = self.state.authority.domain_served_by(move.coordinator) or move.ancestor
         found = obstacles(self.state, move.source, move.ancestor, reader, now_ms)
         return [*found, *arrivals(self.state, move.source)]
 

@@ -33,4 +33,4 @@ def install(host: Host) -> None:
         BlobDownloads(replica, host.blobs),
         Reconnects(replica, host.node_links.link_manager),
     )
-    host.run_on_master(WritesAfterMoves(replica))
+    host.run_on_leader(WritesAfterMoves(replica))

@@ -19,7 +19,7 @@ from souverix.v1 import node_pb2, reconnect_pb2
 
 
 class Reconnects(Part):
-    """The replays on the links of this replica. Only the elected master has links."""
+    """The replays on the links of this replica. Only the elected leader has links."""
 
     def __init__(self, replica: Replica, link_manager: LinkManager) -> None:
         super().__init__(replica)

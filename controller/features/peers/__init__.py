@@ -25,13 +25,13 @@ from souverix.v1 import controller_pb2, signing_key_pb2
 def install(host: Host) -> None:
     """Syncs with the parent and the children. Raises `ConfigError` if the bundle key cannot be used."""
     replica, links = host.replica, host.links
-    host.run_on_master(Bootstrap(replica))
+    host.run_on_leader(Bootstrap(replica))
     _install_sync(host)
     host.run_always(PositionRecorder(host.config, replica.state, replica.changes, replica.replayed))
     rotation = KeyRotation(replica)
-    host.run_on_master(rotation, needs_signing_key=False)
-    host.run_on_master(FederationReconciler(replica, links.latest_clock_ms))
-    host.run_on_master(PeerLinkRecorder(replica, links))
+    host.run_on_leader(rotation, needs_signing_key=False)
+    host.run_on_leader(FederationReconciler(replica, links.latest_clock_ms))
+    host.run_on_leader(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
     bundles = BundleMethods(replica, links, host.blobs, host.payloads, directory, key)
@@ -46,14 +46,14 @@ def _install_sync(host: Host) -> None:
     replica, links = host.replica, host.links
     if host.config.parent is not None:
         dialer = Dialer(replica, links, host.config.parent)
-        host.run_on_master(dialer, needs_signing_key=False)
+        host.run_on_leader(dialer, needs_signing_key=False)
         host.signals.provide(RetirementNotice, dialer.notices)
-        host.run_on_master(links.parent_addresses, needs_signing_key=False)
+        host.run_on_leader(links.parent_addresses, needs_signing_key=False)
     sync = SyncService(replica, links)
     host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)
-    host.run_on_master(sync, needs_signing_key=False)
+    host.run_on_leader(sync, needs_signing_key=False)
     host.on_stop(sync.stop)
-    host.run_on_master(links.budgets)
+    host.run_on_leader(links.budgets)
     replica.steady_clock.follow_parent(
         links.parent_clock_ms, Recovery(links.parent_has_returned_streams).is_complete
     )

@@ -67,7 +67,7 @@ class ControllerService(Part):
     async def backlog_for(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
         """Returns what a peer has not acknowledged; None if that is not known."""
         view = next((each for each in self._links.peers() if each.controller == controller), None)
-        if view is None or not self._replica.is_master:
+        if view is None or not self._replica.is_leader:
             return None
         peer = await self._peer(view)
         return peer.lag.backlog if peer.HasField("lag") else None
@@ -89,7 +89,7 @@ class ControllerService(Part):
             replica=config.controller.replica,
             domain=config.controller.domain,
             incarnation=replica.incarnation,
-            leader=replica.is_master,
+            leader=replica.is_leader,
             next_offset=replica.state.next_offset,
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,
@@ -108,13 +108,13 @@ class ControllerService(Part):
                 ),
             ],
         )
-        if replica.is_master:
+        if replica.is_leader:
             status.fencing_token = replica.journal().fencing_token
         try:
             head = await replica.log.head()
             status.next_offset = head.next_offset
             status.head_hash = head.hash.hex()
-            status.leader_address = await replica.log.current_master() or ""
+            status.leader_address = await replica.log.current_leader() or ""
         except LogError:
             status.leader_address = ""
         storage = replica.log_storage

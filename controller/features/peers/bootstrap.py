@@ -1,6 +1,6 @@
 """Writes what a new controller needs first: at the root, the genesis and the root domain's CA.
 
-Runs when a mastership begins, and writes only what is missing.
+Runs when a leadership begins, and writes only what is missing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class Bootstrap:
-    """The first writes of each mastership of one replica."""
+    """The first writes of each leadership of one replica."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -42,7 +42,7 @@ class Bootstrap:
     async def run(self, journal: Journal) -> None:
         """Writes what is missing. Raises `ConfigError`."""
         await _write_missing(self._replica, journal)
-        await asyncio.Event().wait()  # A task that returns ends the mastership.
+        await asyncio.Event().wait()  # A task that returns ends the leadership.
 
 
 async def _write_missing(replica: Replica, journal: Journal) -> None:
@@ -62,7 +62,7 @@ async def _write_missing(replica: Replica, journal: Journal) -> None:
 
 
 def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
-    """Audits, at the start of each mastership, that anybody with a certificate may do everything on this controller."""
+    """Audits, at the start of each leadership, that anybody with a certificate may do everything on this controller."""
     record = audit_pb2.AuditRecord(
         principal=principal,
         action="access.not_enforced",

@@ -31,7 +31,7 @@ POLL_INTERVAL_S = 1.0
 
 
 class PeerLinkRecorder:
-    """Records the links of one replica while it is master."""
+    """Records the links of one replica while it is leader."""
 
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
@@ -41,7 +41,7 @@ class PeerLinkRecorder:
         self._of_domain = {own.domain: own for own in connectivity.domains}
 
     async def run(self, journal: Journal) -> None:
-        """Records changes until cancelled. The records of an earlier master stay valid until a change is found."""
+        """Records changes until cancelled. The records of an earlier leader stay valid until a change is found."""
         peer_links = PeerLinks()
         self._links.schedules.next_syncs.clear()
         while True:

@@ -1,4 +1,4 @@
-"""The federation work of a controller's master.
+"""The federation work of a controller's leader.
 
 It records conflicts, confirms writes that others made in its place, takes part in transfers of authority, and audits
 what it observed. What is due is decided in `federation/`, and follows from committed facts.
@@ -221,7 +221,11 @@ class FederationReconciler(Reconciler[str]):
 
 
 def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
-    return {"master": record.master_of_record, "term": str(record.term), "reason": record.reason}
+    return {
+        "master_of_record": record.master_of_record,
+        "term": str(record.term),
+        "reason": record.reason,
+    }
 
 
 def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:

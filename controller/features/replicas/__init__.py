@@ -21,7 +21,7 @@ def install(host: Host) -> None:
     host.run_always(directory)
     listeners = (host.node_links.links.advertise, host.links.advertise)
     reconciler = ReplicaReconciler(directory, listeners, bool(host.config.log.member_address))
-    host.run_on_master(reconciler, needs_signing_key=False)
+    host.run_on_leader(reconciler, needs_signing_key=False)
     content = ContentMethods(host.replica, host.blobs, host.payloads, host.links.feeds)
     host.serve(content_pb2, content, machines_only=True)
     host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content))

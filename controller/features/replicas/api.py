@@ -30,14 +30,14 @@ class ReplicaMethods(Part):
         etcd = self._directory.etcd
         has_members = etcd is not None and self._replica.config.log.member_address
         members = await etcd.members() if etcd is not None and has_members else {}
-        master = (await self._replica.log.current_master() or "").partition("@")[0]
+        leader = (await self._replica.log.current_leader() or "").partition("@")[0]
         response = replica_pb2.ListReplicasResponse(
             replicas=(await self._directory.read()).values()
         )
         lacking = self._content.lacking()
         for each in response.replicas:
             each.lacks_content = lacking.get(each.id, "")
-            each.is_master = each.id == master
+            each.is_leader = each.id == leader
             if (member := members.get(each.member_address)) is not None:
                 learner, voter = replica_pb2.MEMBER_STATE_LEARNER, replica_pb2.MEMBER_STATE_VOTER
                 each.member_state = learner if member.isLearner else voter
@@ -52,7 +52,7 @@ class ReplicaMethods(Part):
         journal, config, etcd = self._replica.journal(), self._replica.config, self._directory.etcd
         name = request.replica
         if name == config.controller.replica:
-            raise WrongState(f"{name} is the master: stop it first, and ask another replica")
+            raise WrongState(f"{name} is the leader: stop it first, and ask another replica")
         found = (await self._directory.read()).get(name)
         if etcd is None or found is None:
             raise NotFound(f"{config.controller.id} has no replica {name[:63]!r}")

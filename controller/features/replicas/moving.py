@@ -90,7 +90,7 @@ async def _copy(
         # This election follows all whose token an agent may have seen.
         lease = await source.campaign("move-log", config.log.lease_ttl_s)
         try:
-            records, token = await source.records(), lease.mastership.token
+            records, token = await source.records(), lease.leadership.token
             head = await target.importer.copy(source, records, token, progress)
         finally:
             await lease.release()

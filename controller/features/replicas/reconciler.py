@@ -1,4 +1,4 @@
-"""The master's work on the set of replicas: it advertises their addresses, and lets new members of etcd vote."""
+"""The leader's work on the set of replicas: it advertises their addresses, and lets new members of etcd vote."""
 
 from __future__ import annotations
 

@@ -18,8 +18,8 @@ def install(host: Host) -> None:
     """Serves rollouts, and drives them."""
     replica = host.replica
     host.serve(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
-    host.run_on_master(RolloutReconciler(replica))
-    host.run_on_master(ContentAhead(replica, host.node_links.link_manager, host.payloads))
+    host.run_on_leader(RolloutReconciler(replica))
+    host.run_on_leader(ContentAhead(replica, host.node_links.link_manager, host.payloads))
     host.add_gauges(partial(rollout_gauges, replica.state))
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)

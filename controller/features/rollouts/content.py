@@ -91,7 +91,7 @@ class _Outlook:
 
 
 class ContentAhead:
-    """Fetches what rollouts will need, and tells waiting nodes to fetch it. Runs while this replica is master."""
+    """Fetches what rollouts will need, and tells waiting nodes to fetch it. Runs while this replica is leader."""
 
     def __init__(self, replica: Replica, links: LinkManager, payloads: Payloads) -> None:
         self._replica, self._state = replica, replica.state

@@ -55,7 +55,7 @@ class Step(NamedTuple):
 
 
 class Engine:
-    """Decides for one master. Its snapshots must be of the same columns, and show all committed attempts."""
+    """Decides for one leader. Its snapshots must be of the same columns, and show all committed attempts."""
 
     def __init__(self, state: State, controller: str) -> None:
         self._state, self._controller = state, controller

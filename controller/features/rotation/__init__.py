@@ -17,11 +17,11 @@ def install(host: Host) -> None:
     replica, authenticator = host.replica, host.authenticator
     people = People(replica)
     host.serve(rotation_pb2, RotationService(replica, host.links, authenticator, people))
-    host.run_on_master(TheftsAfterMoves(replica))
+    host.run_on_leader(TheftsAfterMoves(replica))
     if authenticator is None:
         return
     authenticator.checks.append(people.note)
-    host.run_on_master(people, needs_signing_key=False)
+    host.run_on_leader(people, needs_signing_key=False)
     host.run_always(TrustFollower(replica, authenticator))
     search = StragglerSearch(replica, authenticator, host.issuer, host.node_links.links, people)
-    host.run_on_master(RotationReconciler(replica, host.issuer, search))
+    host.run_on_leader(RotationReconciler(replica, host.issuer, search))

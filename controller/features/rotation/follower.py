@@ -20,7 +20,7 @@ RETRY_S = 5.0
 
 
 class TrustFollower:
-    """Runs on master and standby. `controller.features.access.certificates` loads what it writes."""
+    """Runs on leader and standby. `controller.features.access.certificates` loads what it writes."""
 
     def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:
         self._replica = replica

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from controller.auth.identities import ClientIdentity
 from controller.eventlog.errors import LogError
-from controller.eventlog.port import Mastership
+from controller.eventlog.port import Leadership
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -88,7 +88,7 @@ class People:
                 self._changed.clear()
                 record = KnownPeople(people=dict(self.valid())).SerializeToString()
                 try:
-                    await log.put_record(Mastership(journal.fencing_token), RECORD, record)
+                    await log.put_record(Leadership(journal.fencing_token), RECORD, record)
                 except LogError:
                     self._changed.set()  # The replica reports a log that takes nothing.
                 await asyncio.sleep(WRITE_INTERVAL_S)

@@ -1,6 +1,6 @@
-"""A master's part in rotations: its own authority, the authorities of its children, and its report.
+"""A leader's part in rotations: its own authority, the authorities of its children, and its report.
 
-Each step follows from the facts and from the key store, so the next master goes on where this one has stopped.
+Each step follows from the facts and from the key store, so the next leader goes on where this one has stopped.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class RotationReconciler(Reconciler[str]):
         return outcome
 
     async def run(self, journal: Journal) -> None:
-        """See `Reconciler.run`. The problems of its work end with the mastership."""
+        """See `Reconciler.run`. The problems of its work end with the leadership."""
         try:
             await super().run(journal)
         finally:

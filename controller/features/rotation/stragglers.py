@@ -107,7 +107,7 @@ class _Found(NamedTuple):
 
 
 class StragglerSearch:
-    """The search of one master. `issuer` is None if the controller holds no authority."""
+    """The search of one leader. `issuer` is None if the controller holds no authority."""
 
     def __init__(
         self,

@@ -12,4 +12,4 @@ def install(host: Host) -> None:
     """Serves the keys, and makes, wraps and replaces them."""
     reconciler = SecretKeyReconciler(host.replica)
     host.serve(secret_pb2, SecretService(host.replica, reconciler))
-    host.run_on_master(reconciler)
+    host.run_on_leader(reconciler)

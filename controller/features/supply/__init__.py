@@ -24,11 +24,11 @@ def install(host: Host) -> None:
     host.before_serving(ContentOwners(replica, blobs).start)
     images = ImageChains(replica, host.payloads, host.payload_rights)
     verifier = ArtifactVerifier(replica, blobs, images)
-    host.run_on_master(verifier)
+    host.run_on_leader(verifier)
     path = host.config.controller.data_dir / "sboms.sqlite"
     sboms = LiveSboms(replica, blobs, host.links.sboms, path)
     host.run_always(sboms)
-    host.run_on_master(sboms.lineage)
+    host.run_on_leader(sboms.lineage)
     host.serve(
         artifact_pb2,
         SupplyQueries(replica),

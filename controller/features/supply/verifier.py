@@ -98,7 +98,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         return min(LONGEST_WAIT_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
 
     async def verify_now(self, domain: str, subject: str) -> None:
-        """Verifies an artifact, and writes a changed verdict. Only for the master. Raises journal errors."""
+        """Verifies an artifact, and writes a changed verdict. Only for the leader. Raises journal errors."""
         outcome: Outcome = None
         with self.queue.attempt((domain, subject)):
             outcome = await self._verify(domain, subject)

@@ -45,7 +45,7 @@ class Challenge:
 
 
 class Challenges:
-    """All challenges of one mastership."""
+    """All challenges of one leadership."""
 
     def __init__(self, ttl_s: float = CHALLENGE_TTL_S, capacity: int = MAX_OUTSTANDING) -> None:
         self._ttl_s = ttl_s
@@ -111,7 +111,7 @@ class Challenges:
         return self._ends_s(next(iter(self._open.values())))
 
     def clear(self) -> None:
-        """Forgets everything. Called when another mastership begins."""
+        """Forgets everything. Called when another leadership begins."""
         self._open.clear()
         self._closed_reasons.clear()
 

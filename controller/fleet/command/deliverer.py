@@ -108,9 +108,9 @@ class _Open:
 
 
 class Deliverer:
-    """The open deliveries of one mastership.
+    """The open deliveries of one leadership.
 
-    `fencing_token` identifies the mastership. `rewound_ms` is when the log restarted after it was set back, or None if
+    `fencing_token` identifies the leadership. `rewound_ms` is when the log restarted after it was set back, or None if
     it never was; for commands older than that, the record of a dispatch may be lost. `takes` tells whether a new
     command may be sent to a node, given the domain, the node and the kind of action. `is_returning` tells whether a
     node has a link that is locked until its backlog is reconciled. `admits` tells whether the admission policy admits
@@ -232,11 +232,11 @@ class Deliverer:
                 self._window.enqueue(target)
 
     def _is_unconfirmed(self, command: CommandForNodes, recorded: Recorded | None) -> bool:
-        """Tells whether an at-most-once command may have been sent without a record by this mastership."""
+        """Tells whether an at-most-once command may have been sent without a record by this leadership."""
         if command.semantics is not Semantics.AT_MOST_ONCE:
             return False
         if recorded is not None and recorded.delivery.state is DeliveryState.DISPATCHED:
-            return not recorded.by_this_mastership
+            return not recorded.by_this_leadership
         return self._may_have_lost(command, recorded)
 
     def _may_have_lost(self, command: CommandForNodes, recorded: Recorded | None) -> bool:

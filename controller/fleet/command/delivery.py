@@ -54,7 +54,7 @@ class Trigger(enum.Enum):
     NODE_ISOLATED = "the node is isolated, and the command would do more than look"
     NOT_ADMITTED = "the supply policy does not admit the software that the command names"
     DISPATCH_UNCONFIRMED = (
-        "the record of an at-most-once dispatch is of an earlier master, or was lost with the log"
+        "the record of an at-most-once dispatch is of an earlier leader, or was lost with the log"
     )
 
 
@@ -111,8 +111,8 @@ TRANSITIONS: Final[Transitions[DeliveryState, Trigger]] = {
     ),
     (_S.DISPATCHED, _T.DISPATCH_UNCONFIRMED): Transition(
         _S.INDETERMINATE,
-        "nothing tells whether the frame left before the master ended, and it may not leave twice",
-        reason="MASTER_CHANGED",
+        "nothing tells whether the frame left before the leader ended, and it may not leave twice",
+        reason="LEADER_CHANGED",
     ),
     **{
         (waiting, answer): Transition(state, "the node's word on its own doing is the outcome")
@@ -157,7 +157,7 @@ class Delivery:
     answer: Answer | None = None
     #: True if the answer came after the terminal state.
     late: bool = False
-    #: The mastership that last sent the command; 0 if it was not sent.
+    #: The leadership that last sent the command; 0 if it was not sent.
     fencing_token: int = 0
 
     @property

@@ -11,13 +11,13 @@ from controller.fleet.command.messages import CommandForNodes
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """A delivery as recorded in the log, and whether this mastership and this incarnation recorded it.
+    """A delivery as recorded in the log, and whether this leadership and this incarnation recorded it.
 
     `link_id` names the link over which it was sent last, if that is known.
     """
 
     delivery: Delivery
-    by_this_mastership: bool
+    by_this_leadership: bool
     by_this_incarnation: bool
     link_id: bytes | None = None
 

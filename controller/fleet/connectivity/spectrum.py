@@ -155,7 +155,7 @@ class Thresholds:
     #: heartbeats.
     rtt_settle_s: float = 10.0
     #: Time without a link after which a node is AUTONOMOUS. An agent that lost its stream reconnects at once and tries
-    #: all addresses within seconds. A change of master takes one lease time. Shorter interruptions are ignored.
+    #: all addresses within seconds. A change of leader takes one lease time. Shorter interruptions are ignored.
     #: A far node also gets the round trips that it needs to connect.
     autonomous_after_s: float = AUTONOMOUS_AFTER_S
     #: Time without contact after which a node is DISCONNECTED, that is, no longer assumed to be working. The

@@ -178,7 +178,7 @@ class ConnectivityTable:
     ) -> None:
         """Adds a node with its recorded state. The node counts as lost if it has no link by `return_by_s`.
 
-        A node whose visit was due by then gets a whole interval: an earlier master may have failed to record the visit.
+        A node whose visit was due by then gets a whole interval: an earlier leader may have failed to record the visit.
         """
         row = self._row(node, domain)
         columns = self._columns

@@ -29,7 +29,7 @@ MAX_SPREAD_S = 60.0
 #: Time that a node gets to be linked again, as a multiple of the spread. The rest is for its handshake.
 SPREAD_MARGIN = 1.25
 
-#: Nodes per second that are expected back after a change of master, with their reports. One core takes more.
+#: Nodes per second that are expected back after a change of leader, with their reports. One core takes more.
 RETURNS_PER_S = 100.0
 
 
@@ -54,10 +54,10 @@ class Timing:
         return interval_s + max(LATE_INTERVALS * self.min_interval_s, LATE_SHARE * interval_s)
 
     @property
-    def master_silence_s(self) -> float:
+    def leader_silence_s(self) -> float:
         """Time without a frame from the controller after which an agent dials again.
 
-        It is at least the lease: before that has passed, there is no other master to find.
+        It is at least the lease: before that has passed, there is no other leader to find.
         """
         interval_s = self.interval_s
         return max(self.lease_ttl_s, interval_s + max(self.min_interval_s, LATE_SHARE * interval_s))
@@ -69,8 +69,8 @@ class Timing:
 
     @property
     def failover_s(self) -> float:
-        """Time within which all nodes notice that their master is gone, and are linked to the next one."""
-        return self.master_silence_s + self.nodes / RETURNS_PER_S
+        """Time within which all nodes notice that their leader is gone, and are linked to the next one."""
+        return self.leader_silence_s + self.nodes / RETURNS_PER_S
 
     def adapted(self, limits: Thresholds) -> Thresholds:
         """Returns the thresholds in force.

@@ -99,7 +99,7 @@ def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
     if not is_cut_off and not view.HasField("link"):
         return
     is_away = not is_cut_off and not is_linked(link)
-    elsewhere = f"only the master of {domain} measures it, and does not record it"
+    elsewhere = f"only the leader of {domain} measures it, and does not record it"
     if not view.HasField("last_seen_time") and not is_away:
         view.unknown["last_seen_time"] = f"{elsewhere}; last_heartbeat_time may be much older"
     if not view.quality.HasField("rtt"):

@@ -19,7 +19,7 @@ from controller.nodelink.handshake import (
     find_home,
     next_frame,
 )
-from controller.nodelink.link import NOT_MASTER_MESSAGE, goodbye
+from controller.nodelink.link import NOT_LEADER_MESSAGE, goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.deposits import Deposits
 from controller.nodelink.relay.stream import MAX_MESSAGE_BYTES, MAX_NODES_PER_RELAY, RelayStream
@@ -62,7 +62,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         self.streams: dict[str, RelayStream] = {}
 
     async def run(self, journal: Journal) -> None:
-        """Ends the streams of relays that are silent for too long. Ends all streams when the mastership ends."""
+        """Ends the streams of relays that are silent for too long. Ends all streams when the leadership ends."""
         try:
             while True:
                 await asyncio.sleep(self._timing.interval_s)
@@ -74,7 +74,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                         stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "no heartbeat came in time")
         finally:
             for stream in list(self.streams.values()):
-                stream.end(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+                stream.end(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
         """Ends the streams of all relays because the process stops."""
@@ -90,7 +90,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
         except ConnectionRejected as refusal:
             body = goodbye(
-                refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address
+                refusal.reason, str(refusal), refusal.retry_after_s, refusal.leader_address
             ).goodbye
             yield Response(goodbye=body)
             return
@@ -124,7 +124,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         welcome = relay_pb2.RelayWelcome(
             fence=self._link_manager.fence(0),
             heartbeat_interval=timedelta(seconds=self._timing.interval_s),
-            silence_limit=timedelta(seconds=self._timing.master_silence_s),
+            silence_limit=timedelta(seconds=self._timing.leader_silence_s),
             max_nodes=MAX_NODES_PER_RELAY,
             resumption=resumption_of(flow.reassembler),
         )

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from controller.nodelink.link import GOODBYE_GRACE_S, MAX_FRAME_BYTES, NOT_MASTER_MESSAGE, goodbye
+from controller.nodelink.link import GOODBYE_GRACE_S, MAX_FRAME_BYTES, NOT_LEADER_MESSAGE, goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
@@ -317,7 +317,7 @@ class RelayStream:
                 self._to_send.clear()
                 while (message := self._next()) is not None:
                     if not self._link_manager.replica.lease_valid():
-                        self.end(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+                        self.end(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
                         break
                     yield message
                 if not self._over:

@@ -29,7 +29,7 @@ from controller.nodelink.agent_keys import (
 )
 from controller.nodelink.handshake import ConnectionRejected, check_hello, next_frame, waiting
 from controller.nodelink.incidents import is_backlog_refused
-from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye, idle_clock_s
+from controller.nodelink.link import NOT_LEADER_MESSAGE, End, Link, Newcomer, goodbye, idle_clock_s
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.report_events import NodeMoved, highest_report
 from controller.nodelink.reports import ProtocolBroken
@@ -78,7 +78,7 @@ async def _while_leading(journal: Journal) -> AsyncIterator[None]:
     except TimeoutError:
         if not scope.expired():
             raise
-        raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE) from None
+        raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE) from None
     finally:
         is_active = False
         journal.failed.remove_done_callback(interrupt)
@@ -142,7 +142,7 @@ class AgentSession:
             busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
             self._session.move(Step.RATE_LIMITED if busy else Step.REJECTED)
             frame = goodbye(
-                refusal.reason, str(refusal), refusal.retry_after_s, refusal.master_address
+                refusal.reason, str(refusal), refusal.retry_after_s, refusal.leader_address
             )
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
@@ -179,7 +179,7 @@ class AgentSession:
 
     def _challenge(self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes) -> Response:
         if not self._link_manager.replica.lease_valid():
-            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
         if self._link_manager.authenticator is not None and hello.exchange_key:
@@ -292,7 +292,7 @@ class AgentSession:
         welcome = nodelink_pb2.Welcome(
             domain=link.domain,
             heartbeat_interval=timedelta(seconds=timing.interval_s),
-            silence_limit=timedelta(seconds=timing.master_silence_s),
+            silence_limit=timedelta(seconds=timing.leader_silence_s),
             reports_acknowledged=highest,
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,

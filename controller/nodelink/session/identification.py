@@ -27,7 +27,7 @@ from controller.nodelink.handshake import (
     find_home,
     waiting,
 )
-from controller.nodelink.link import NOT_MASTER_MESSAGE, Link
+from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
@@ -102,12 +102,12 @@ class Identification:
         await link_manager.admission.admit(hello, caller, is_behind=waiting(hello, highest) > 0)
 
     def check_unchanged(self, home: Home) -> None:
-        """Raises `ConnectionRejected` if the mastership has ended, or the node has moved or is deleted, since its
+        """Raises `ConnectionRejected` if the leadership has ended, or the node has moved or is deleted, since its
         hello; or if its certificate was refused since its proof.
         """
         link_manager, node = self._link_manager, self.hello.node
         if link_manager.journal is not self.journal:
-            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         present = find_home(link_manager.replica.state, link_manager.controller, node)
         if present is not None and present != home:
             message = f"{node} lives in {present.domain} now"

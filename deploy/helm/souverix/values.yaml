@@ -7,7 +7,7 @@ image:
   pullSecrets: []                  # names of Secrets
 
 controller:
-  replicas: 2                      # one is the master, the others take over when it fails
+  replicas: 2                      # one is the leader, the others take over when it fails
   keySecret: ""                    # required: a Secret with signing-key.pem, and genesis.bin at the root
   # One of these two Secrets is required:
   authoritySecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates

@@ -56,7 +56,7 @@ class DialledCall:
         if frame is grpc.aio.EOF:
             self._refused()
         elif frame.HasField("goodbye"):
-            self._refused(frame.goodbye.master_address)
+            self._refused(frame.goodbye.leader_address)
         elif _is_welcome(frame):
             self.is_welcomed = True
             await self._dialer.close()
@@ -97,7 +97,7 @@ class DialledCall:
     def _refused(self, hint: str = "") -> None:
         self._is_refused = True
         if self.connection is not None:
-            # A master that has asked for a pause gets it, whatever its standby says.
+            # A leader that has asked for a pause gets it, whatever its standby says.
             usable = "" if self._plan.is_pausing(hint) else hint
             self._plan.has_other_route = self._dialer.refused(self.connection.route, usable)
 

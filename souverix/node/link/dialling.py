@@ -4,7 +4,7 @@ The module is sans-IO: time and random numbers are arguments. It does not know w
 steady and which pause the other side asked for.
 
 Within one round through the addresses, the next one is dialled almost at once, because another replica may be the
-master. After a round without success the longest pause doubles. The pause is a random part of it ("full jitter" in
+leader. After a round without success the longest pause doubles. The pause is a random part of it ("full jitter" in
 "Exponential Backoff And Jitter", AWS 2015), so that the nodes of a zone do not all return at the same moment. Only the
 controller knows how many nodes there are, so it names the time over which they spread their attempts.
 """

@@ -1,4 +1,4 @@
-"""Orders the fences of masters, so that a node refuses the frames of a former one."""
+"""Orders the fences of leaders, so that a node refuses the frames of a former one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from souverix.agent.v1 import nodelink_pb2
 
 
 def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
-    """Whether `offered` is lower than the highest fence met. A node refuses the frames of a former master by it.
+    """Whether `offered` is lower than the highest fence met. A node refuses the frames of a former leader by it.
 
     The placement decides first. Within one placement only one controller may speak. So the fence of another controller
     is lower, whatever its numbers: the tokens of two controllers come from two etcds and cannot be compared.

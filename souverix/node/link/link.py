@@ -196,7 +196,7 @@ class Link:
 
         A frame that comes after the silence limit is ignored: it may have been written before a successor was
         elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
-        replicas that are not the master send it, too.
+        replicas that are not the leader send it, too.
         """
         if self.state not in ALLOWED_FRAMES:
             return []

@@ -55,7 +55,7 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
     (_G, Trigger.WELCOMED): Transition(_L, "the controller took the hello under a fence we accept"),
     (_G, Trigger.STREAM_ENDED): Transition(_D, "refused, unreachable, or lost before the welcome"),
     (_G, Trigger.SILENCE): Transition(_D, "no welcome within the handshake timeout"),
-    (_G, Trigger.STALE_FENCE): Transition(_D, "the sender is not the known master"),
+    (_G, Trigger.STALE_FENCE): Transition(_D, "the sender is not the known leader"),
     (_G, Trigger.NOT_AUTHENTIC): Transition(_D, "the sender has not proved to be our controller"),
     (_G, Trigger.SENT_AWAY): Transition(_D, "the controller said goodbye instead of welcome"),
     (_G, Trigger.PROTOCOL_BROKEN): Transition(_D, "the first frame was not a welcome"),
@@ -91,7 +91,7 @@ TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
         for state in (_R, _L, _I)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
-            (Trigger.SILENCE, "silent for too long: another may be master by now"),
+            (Trigger.SILENCE, "silent for too long: another may be leader by now"),
             (Trigger.STALE_FENCE, "the sender has been superseded"),
             (Trigger.NOT_AUTHENTIC, "somebody in between makes, changes or withholds frames"),
             (Trigger.SENT_AWAY, "the controller said goodbye"),

@@ -46,11 +46,11 @@ MAX_HELLO_BYTES = 17 * 1024
 MAX_AGE_S = 3 * CONNECT_TIMEOUT_S
 """Longest life of a connection: its wait for a place, the handshake, and two calls."""
 
-MASTER_TTL_S = 60.0
-"""How long the relay relies on which replica is the master. It cannot read a standby's refusals."""
+LEADER_TTL_S = 60.0
+"""How long the relay relies on which replica is the leader. It cannot read a standby's refusals."""
 
 RETRY_S = 2.0
-"""How long callers are turned away after no master was found."""
+"""How long callers are turned away after no leader was found."""
 
 
 class Places:
@@ -88,7 +88,7 @@ class Places:
 
 
 class EnrollmentTunnel:
-    """Carries connections to the master among `listeners`. `tls` returns the settings to dial the controller."""
+    """Carries connections to the leader among `listeners`. `tls` returns the settings to dial the controller."""
 
     def __init__(self, relay: str, listeners: Sequence[str], tls: Callable[[], ClientTls]) -> None:
         self._listeners = listeners
@@ -97,8 +97,8 @@ class EnrollmentTunnel:
         self._places = Places()
         #: The open connections, the oldest first, and whether they are carried.
         self._open: dict[asyncio.Task[None], bool] = {}
-        self._master: Route | None = None
-        self._master_until_s = -math.inf
+        self._leader: Route | None = None
+        self._leader_until_s = -math.inf
         self._search = asyncio.Lock()
 
     @contextlib.asynccontextmanager
@@ -145,13 +145,13 @@ class EnrollmentTunnel:
         """Raises `OSError`."""
         if task := asyncio.current_task():
             self._open[task] = True
-        route = await self._find_master()
+        route = await self._find_leader()
         if route is None:
             return
         try:
             far_reader, far_writer = await asyncio.open_connection(sock=await open_socket(route))
         except OSError as error:
-            self._master_until_s = -math.inf
+            self._leader_until_s = -math.inf
             self._log.warning("enrollment_not_carried", cause=f"{route}: {error}")
             return
         try:
@@ -160,29 +160,29 @@ class EnrollmentTunnel:
         finally:
             far_writer.close()
 
-    async def _find_master(self) -> Route | None:
-        """Returns the route to the master's listener, or None if none answers."""
+    async def _find_leader(self) -> Route | None:
+        """Returns the route to the leader's listener, or None if none answers."""
 
         async def probe(connection: Connection) -> Route:
-            # Only the master gives out a nonce, and it keeps nothing of it.
+            # Only the leader gives out a nonce, and it keeps nothing of it.
             stub = join_pb2_grpc.JoinServiceStub(connection.channel)
             await stub.BeginRecovery(join_pb2.BeginRecoveryRequest(), timeout=CALL_TIMEOUT_S)
             return connection.route
 
         async with self._search:
-            if time.monotonic() > self._master_until_s:
+            if time.monotonic() > self._leader_until_s:
                 own = self._tls()
                 try:
                     async with Dialer(OPTIONS) as dialer:
                         anonymous = ClientTls(own.roots_pem, own.server_name)
-                        self._master = await dialer.ask(self._listeners, anonymous, probe)
+                        self._leader = await dialer.ask(self._listeners, anonymous, probe)
                 except grpc.aio.AioRpcError as error:
-                    self._master = None
+                    self._leader = None
                     self._log.warning("enrollment_not_carried", cause=refusal_text(error))
-                self._master_until_s = time.monotonic() + (
-                    MASTER_TTL_S if self._master else RETRY_S
+                self._leader_until_s = time.monotonic() + (
+                    LEADER_TTL_S if self._leader else RETRY_S
                 )
-            return self._master
+            return self._leader
 
 
 async def _read_until_closed(reader: asyncio.StreamReader, received: bytearray) -> bool:

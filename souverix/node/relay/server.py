@@ -206,7 +206,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         return max(UNAVAILABLE_RETRY_S, for_outage_s, self._last_turn_s - now_s)
 
     def _stores_for(self, hello: nodelink_pb2.AgentHello) -> bool:
-        """Whether the agent has reports, and has met no other master since the last welcome that came through here."""
+        """Whether the agent has reports, and has met no other leader since the last welcome that came through here."""
         try:
             known = self._welcomes.get(hello.node) or self._store.welcome_of(hello.node)
         except StateUnavailable:

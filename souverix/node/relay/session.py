@@ -180,7 +180,7 @@ class RelaySession:
         return len(self._frames) < MAX_SESSION_FRAMES
 
     def is_silent(self, now_s: float) -> bool:
-        """Whether nothing was heard for too long. Then another replica may be master."""
+        """Whether nothing was heard for too long. Then another replica may be leader."""
         return now_s - self.heard_s > self._flow.silence_limit_s(self.silence_limit_s)
 
     @property

@@ -23,11 +23,11 @@ from tests.unit.controller.replica.archive_steps import (
 )
 from tests.unit.controller.replica.compacting import (
     Compacting,
-    master,
+    leader,
     small_segments,
 )
 
-__all__ = ["few_at_once", "master", "small_segments"]
+__all__ = ["few_at_once", "leader", "small_segments"]
 
 #: Attempts to connect to a service that starts, with growing pauses between them: a minute.
 STARTING_TRIES = 8
@@ -61,12 +61,12 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.mark.parametrize("kind", ["directory", "s3"])
 async def test_complete_segments_are_copied_before_anything_is_removed(
-    master: Compacting, kind: str, tmp_path: Path, request: pytest.FixtureRequest
+    leader: Compacting, kind: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    before = await archived(master, 150)
+    before = await archived(leader, 150)
     place = str(tmp_path / "copies") if kind == "directory" else request.getfixturevalue("s3")
-    files = {path.name: path.read_bytes() for path in master.log.directory.path.iterdir()}
-    retained = kept(master, HistorySection(copies=place))
+    files = {path.name: path.read_bytes() for path in leader.log.directory.path.iterdir()}
+    retained = kept(leader, HistorySection(copies=place))
     await retained.copy_all()
     assert await retained.shorten_next(wall_clock_ms() + 31 * DAY_MS)
     await retained.copy_all()

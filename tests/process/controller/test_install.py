@@ -1,4 +1,4 @@
-"""`init`, `join` and `restore` run as root. Neither the service's user nor a replica's master gets root's rights."""
+"""`init`, `join` and `restore` run as root. Neither the service's user nor a replica's leader gets root's rights."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_the_keys_of_a_controller_that_has_run_are_never_replaced(root: Path) ->
     assert (data_dir / "keys/shared.json").read_bytes() == keys
 
 
-def test_a_master_has_root_write_only_beside_the_settings(root: Path) -> None:
+def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
     assert init(root).exit_code == 0
     config = load_config(root / "etc/global.toml")
 

@@ -224,7 +224,7 @@ def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
     with Clients(laid_out.address("global")) as clients:
         wait_until(
             lambda: laid_out.status("global") is not None and laid_out.status("global").leader,  # type: ignore[union-attr]
-            "the mastership",
+            "the leadership",
         )
         clients.create_policy("global", "p", "v1")
         status = laid_out.status("global")

@@ -60,8 +60,8 @@ def seal(proposal: Proposal, zone: MemoryController) -> str:
     return "sealed"
 
 
-def is_master_of_root(replica: Replica) -> bool:
-    return replica.is_master and "global" in replica.state.authority.records
+def is_leader_of_root(replica: Replica) -> bool:
+    return replica.is_leader and "global" in replica.state.authority.records
 
 
 async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
@@ -73,7 +73,7 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
     known_invalidations: KnownInvalidations | None = None
     try:
         async with running(config) as replica:
-            await until(lambda: is_master_of_root(replica), "mastership")
+            await until(lambda: is_leader_of_root(replica), "leadership")
             journal = replica.journal()
             await journal.submit(lambda p: declare(p, zone))
             for commit in await replica.read_commits(0, 1 << 20):
@@ -94,13 +94,13 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
     assert known_invalidations is not None
 
     async with running(config, known_invalidations) as replica:
-        await until(lambda: is_master_of_root(replica), "mastership")
+        await until(lambda: is_leader_of_root(replica), "leadership")
         state: State = replica.state
         assert state.winner(POLICY) is None
         assert state.validity.is_final
     # From now on what is kept beside the log says the same.
     async with running(config) as replica:
-        await until(lambda: is_master_of_root(replica), "mastership")
+        await until(lambda: is_leader_of_root(replica), "leadership")
         assert replica.state.winner(POLICY) is None
     # Without it, a process finds the same in the log, and begins anew at the same addresses.
     for kept in config.controller.data_dir.glob("store.sqlite*"):

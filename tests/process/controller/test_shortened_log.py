@@ -20,27 +20,27 @@ from tests.unit.controller.replica.archive_steps import (
     few_at_once,
     kept,
 )
-from tests.unit.controller.replica.compacting import Compacting, master, small_segments
+from tests.unit.controller.replica.compacting import Compacting, leader, small_segments
 
-__all__ = ["few_at_once", "master", "small_segments"]
+__all__ = ["few_at_once", "leader", "small_segments"]
 
 
 async def test_old_events_may_be_removed_during_a_backup(
-    master: Compacting,
+    leader: Compacting,
     tmp_path: Path,
 ) -> None:
-    await archived(master, 150)
+    await archived(leader, 150)
     stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
-    backup = BackupMaker(BackupSources(master.replica, *stores, None))
+    backup = BackupMaker(BackupSources(leader.replica, *stores, None))
     manifest = await backup.begin()
     pieces = backup.pieces()
     file = await anext(pieces) + await anext(pieces)
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
     file += b"".join([piece async for piece in pieces])
 
     reader = BackupReader(io.BytesIO(file))
     check(reader, lambda _: None)
-    own = master.replica.config
+    own = leader.replica.config
     config = replace(
         own,
         controller=replace(own.controller, data_dir=tmp_path / "restored"),

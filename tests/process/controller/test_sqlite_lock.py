@@ -20,15 +20,15 @@ async def main():
     log = SqliteLog(pathlib.Path(sys.argv[1]), "uuid")
     await log.open(bytes(16))
     lease = await log.campaign("doomed", 5)
-    await log.append(lease.mastership, await log.head(), b"by the doomed master")
-    print("master", flush=True)
+    await log.append(lease.leadership, await log.head(), b"by the doomed leader")
+    print("leader", flush=True)
     await asyncio.Event().wait()
 
 asyncio.run(main())
 """
 
 
-async def test_the_mastership_of_a_killed_process_is_free_at_once(
+async def test_the_leadership_of_a_killed_process_is_free_at_once(
     start_process: ProcessStarter, tmp_path: Path
 ) -> None:
     path = tmp_path / "shared.db"
@@ -37,14 +37,14 @@ async def test_the_mastership_of_a_killed_process_is_free_at_once(
         [sys.executable, "-c", HOLD_THE_LOCK, path],
         cwd=Path(__file__).parents[3],
     )
-    await asyncio.to_thread(doomed.wait_for_log, "master")
+    await asyncio.to_thread(doomed.wait_for_log, "leader")
     log = SqliteLog(path, "uuid")
     await log.open(NONCE)
-    assert await log.current_master() == "doomed"
+    assert await log.current_leader() == "doomed"
     doomed.kill()
-    assert await log.current_master() is None
+    assert await log.current_leader() is None
     async with asyncio.timeout(PATIENCE_S):
         lease = await log.campaign("heir", 5)
-    head = await log.append(lease.mastership, await log.head(), b"by the heir")
+    head = await log.append(lease.leadership, await log.head(), b"by the heir")
     assert head.next_offset == 2
     await log.close()

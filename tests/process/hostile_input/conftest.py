@@ -76,7 +76,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         for domain in (ROOT, "edge-zone-a1"):
             federation.start_controller(domain)
         for domain in (ROOT, "edge-zone-a1"):
-            federation.wait_for_master(domain)
+            federation.wait_for_leader(domain)
             federation.wait_for_authority(domain)
         federation.install(HOSTILE)
         with (

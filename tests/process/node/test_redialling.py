@@ -63,13 +63,13 @@ class Replica:
 
 
 class Node:
-    """A link to the master, which has a standby."""
+    """A link to the leader, which has a standby."""
 
-    def __init__(self, master: Replica, standby: Replica) -> None:
-        self.master, self.standby = master, standby
+    def __init__(self, leader: Replica, standby: Replica) -> None:
+        self.leader, self.standby = leader, standby
         self.calls: list[Call] = []
         self.effects: list[Effect] = []
-        self._plan = DialPlan([master.address, standby.address], lambda: 0.99)
+        self._plan = DialPlan([leader.address, standby.address], lambda: 0.99)
         self._dialler = new_dialler(None)
         link = Link(self._plan, None, 100.0)
         self.connection = Connection(
@@ -88,14 +88,14 @@ class Node:
 
     async def linked(self, times: int) -> None:
         link = self.connection.link
-        await until(lambda: (self.master.hellos, link.state) == (times, LinkState.LINKED), "a link")
+        await until(lambda: (self.leader.hellos, link.state) == (times, LinkState.LINKED), "a link")
 
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    refusal = Response(goodbye={"reason": nodelink_pb2.LINK_END_NOT_MASTER})
-    async with Replica(WELCOME).serving() as master, Replica(refusal).serving() as standby:
-        made = Node(master, standby)
+    refusal = Response(goodbye={"reason": nodelink_pb2.LINK_END_NOT_LEADER})
+    async with Replica(WELCOME).serving() as leader, Replica(refusal).serving() as standby:
+        made = Node(leader, standby)
         running = asyncio.create_task(made.connection.run(asyncio.Event()))
         try:
             await made.linked(1)
@@ -125,10 +125,10 @@ async def test_a_sealed_welcome_ends_the_attempts_that_were_overtaken(
     challenge = Response(sealed={"certificates": [b"chain"]})
     welcome = Response(sealed={"frame": WELCOME.SerializeToString()})
     async with AsyncExitStack() as stack:
-        master = await stack.enter_async_context(Replica(challenge, welcome).serving())
-        slow = await stack.enter_async_context(TcpProxy("127.0.0.1", master.port))
+        leader = await stack.enter_async_context(Replica(challenge, welcome).serving())
+        slow = await stack.enter_async_context(TcpProxy("127.0.0.1", leader.port))
         slow.stall()
-        plan = DialPlan([slow.endpoint, master.address], lambda: 0.5)
+        plan = DialPlan([slow.endpoint, leader.address], lambda: 0.5)
         call = await stack.enter_async_context(new_dialler(None)(plan))
         await call.write(nodelink_pb2.ConnectRequest(hello={}))
         assert (await call.read(), slow.connections) == (challenge, 1)

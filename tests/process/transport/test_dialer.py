@@ -118,24 +118,24 @@ async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> N
             dialer.refused(standby, hub.at("127.0.0.3"))
 
 
-async def test_a_slow_master_is_overtaken_by_its_standby_and_still_gets_one_handshake(
+async def test_a_slow_leader_is_overtaken_by_its_standby_and_still_gets_one_handshake(
     hub: Hub,
 ) -> None:
-    async with TcpProxy("127.0.0.3", hub.port) as master, Dialer(environment={}) as dialer:
-        master.stall()
-        addresses = (master.endpoint, hub.at("127.0.0.2"))
+    async with TcpProxy("127.0.0.3", hub.port) as leader, Dialer(environment={}) as dialer:
+        leader.stall()
+        addresses = (leader.endpoint, hub.at("127.0.0.2"))
         for _ in range(3):
             standby = await target_of(dialer, hub, *addresses)
             assert standby.address == hub.at("127.0.0.2")
-            dialer.refused(standby, master.endpoint)
-        await until(lambda: master.connections == 1, "the master's connection")
-        (first,) = master.clients
-        master.heal()
+            dialer.refused(standby, leader.endpoint)
+        await until(lambda: leader.connections == 1, "the leader's connection")
+        (first,) = leader.clients
+        leader.heal()
         while (connection := await dialer.open(addresses, hub.tls)).route == standby:
             await connection.close()
-            dialer.refused(standby, master.endpoint)
+            dialer.refused(standby, leader.endpoint)
         async with connection:
-            assert [each.fileno() for each in master.clients] == [first.fileno()]
+            assert [each.fileno() for each in leader.clients] == [first.fileno()]
 
 
 async def test_a_name_that_hangs_delays_no_other_also_when_blocking(hub: Hub) -> None:

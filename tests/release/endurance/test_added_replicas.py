@@ -89,7 +89,7 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(
     federation.processes[f"{ROOT}/r1"].stop()
     run_controller(*move)
     federation.start_controller(ROOT)
-    federation.wait_for_master(ROOT)
+    federation.wait_for_leader(ROOT)
 
     token, twin = create_token("r2"), create_token("r2")
     join(2, token)

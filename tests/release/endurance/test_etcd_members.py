@@ -165,7 +165,7 @@ def wait_for_writes(load: PolicyLoad) -> None:
 def check_refusals(load: PolicyLoad) -> None:
     """Each error that a caller got names its reason, says what to do, and when."""
     for error in load.refusals:
-        assert reason_of(error) in ("NOT_MASTER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
+        assert reason_of(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
         status = rpc_status.from_call(error)  # type: ignore[arg-type]
         assert status is not None
         assert any(word in status.message for word in ("retry", "repeat", "ask the other")), error

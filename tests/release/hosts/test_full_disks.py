@@ -145,7 +145,7 @@ def test_controller_that_starts_on_a_full_disk_answers_reads_and_writes_when_the
         client.wait_until_connected()
         wait_until(lambda: tells_of_the_disk(client), "an item of attention")
         assert policies(client) == sorted(taken)
-        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a master on that disk")
+        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
         disk.make_room()
         wait_until(lambda: refused(client, "after") == "", "writes are taken again")
         wait_until(lambda: not tells_of_the_disk(client), "the item has gone")
@@ -167,7 +167,7 @@ def test_controller_that_starts_on_a_read_only_file_system_answers_reads(
     with federation.clients(DOMAIN) as client:
         client.wait_until_connected()
         assert client.policy_version(DOMAIN, "before") == "1"
-        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a master on that disk")
+        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
         disk.set_read_only(False)
         wait_until(lambda: refused(client, "after") == "", "writes are taken again")
     assert started.process.poll() is None

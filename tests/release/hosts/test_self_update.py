@@ -133,7 +133,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
     ]
     with LocalFederation(tmp_path / "federation", plans) as running:
         running.start_controller(TOP)
-        running.wait_for_master(TOP)
+        running.wait_for_leader(TOP)
         yield running
 
 

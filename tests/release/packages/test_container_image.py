@@ -106,7 +106,7 @@ def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compos
     # After containers stopped, podman 4.3's DNS server may be silent for half a minute.
     resolve = "until getent hosts region-a-2; do sleep 1; done"
     compose("exec", "-T", "region-a-2", "sh", "-c", resolve)
-    # souverixctl waits only two seconds for a master.
+    # souverixctl waits only two seconds for a leader.
     write = "until souverixctl set policy region-a/p --target-version=2; do sleep 1; done"
     compose("exec", "-T", "region-a-2", "timeout", "120", "sh", "-c", write)
     assert "leader" in ctl("federation", "status")

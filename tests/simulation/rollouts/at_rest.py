@@ -59,9 +59,9 @@ class AtRest:
 
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._model, self._fleet = rollouts, rollouts.model, rollouts.fleet
-        root = self._fleet.root.master
+        root = self._fleet.root.leader
         assert root is not None
-        self._state, self._master = root.state, rollouts.masters[root]
+        self._state, self._leader = root.state, rollouts.leaders[root]
         #: For each node that exists: the domains from the root down to its own.
         self._paths = {
             node: rollouts.path_of(node_at.home.domain)
@@ -120,7 +120,7 @@ class AtRest:
                 raise InvariantViolated("I19", f"{revision} stands still before {node.name}")
 
     def _statuses(self) -> list[Status]:
-        state, snapshot, statuses = self._state, self._master.snapshot(), []
+        state, snapshot, statuses = self._state, self._leader.snapshot(), []
         for rollout in self._model.rollouts.values():
             if (revision := self._model.revision_in(state, rollout)) is None:
                 continue  # Its commit failed, or is void.

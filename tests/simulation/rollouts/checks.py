@@ -48,7 +48,7 @@ class Checks:
     def step_written(
         self, proposal: Proposal, step: Step, before: Mapping[str, facts_pb2.NodeAttempts | None]
     ) -> None:
-        """A master has drafted a step. `before` has the earlier attempts of the nodes that were to begin."""
+        """A leader has drafted a step. `before` has the earlier attempts of the nodes that were to begin."""
         run, state = step.run, proposal.state
         rollout = self._model.rollouts[run.name]
         revision = self._model.declared[int(step.rollout.spec.labels["declared"])]

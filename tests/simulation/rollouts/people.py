@@ -353,13 +353,13 @@ class People:
             if error is not None and tries > 1:
                 self._world.after(PAUSE_MS, self._at, domain, write, tries - 1)
 
-        masters = [
-            master
+        leaders = [
+            leader
             for each in self._fleet.controllers
-            if (master := each.master) and master.state.authority.is_decided_by(each.name, domain)
+            if (leader := each.leader) and leader.state.authority.is_decided_by(each.name, domain)
         ]
-        if masters:
-            self._choice(masters).submit(decide, done)
+        if leaders:
+            self._choice(leaders).submit(decide, done)
         else:
             done(None, NotFound(f"{domain} has no master"))
 

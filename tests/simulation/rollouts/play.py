@@ -10,7 +10,7 @@ from federation.state.applied import Applied
 from souverix.v1 import rollout_pb2
 from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.checks import Checks
-from tests.simulation.rollouts.masters import Master
+from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import Model, Rollout
 from tests.simulation.rollouts.nodes import Node
 from tests.simulation.rollouts.people import People
@@ -33,7 +33,7 @@ CORRECTING = 0.5
 #: Nodes at the start.
 NODES = (3, 5)
 
-#: How often the masters may find more to do when they look again at a fleet that has come to rest.
+#: How often the leaders may find more to do when they look again at a fleet that has come to rest.
 MAX_POLLS = 8
 
 
@@ -59,7 +59,7 @@ class Rollouts:
         self.model = Model()
         #: By subject.
         self.nodes: dict[str, Node] = {}
-        self.masters: dict[Replica, Master] = {}
+        self.leaders: dict[Replica, Leader] = {}
         self.checks = Checks(self)
         #: False: all releases work, and all commands.
         self.has_flaws = True
@@ -83,20 +83,20 @@ class Rollouts:
     def perform(self, replica: Replica, applied: Applied | None) -> None:
         """Does what is due after a commit, or after an election."""
         if applied is None:
-            self.masters[replica] = Master(self, replica)
+            self.leaders[replica] = Leader(self, replica)
         else:
-            self.masters[replica].note(applied)
+            self.leaders[replica].note(applied)
 
     def tick(self) -> None:
         """Time has passed."""
-        for master in self._masters():
-            master.look_at_links()
+        for leader in self._leaders():
+            leader.look_at_links()
 
     def call(self, node: Node) -> None:
         """A node calls its controller."""
-        replica = self.fleet.controller_of_domain[node.domain].master
-        if replica in self.masters and node.subject in self.nodes:
-            self.masters[replica].hear(node)
+        replica = self.fleet.controller_of_domain[node.domain].leader
+        if replica in self.leaders and node.subject in self.nodes:
+            self.leaders[replica].hear(node)
 
     def redirect(self, node: Node, domain: str) -> None:
         """A node hears that it lives in another domain."""
@@ -157,27 +157,27 @@ class Rollouts:
             self._world.after(self._world.between(first_ms, last_ms), step)
 
     def _rest(self) -> AtRest:
-        """Runs the fleet until the masters find nothing more to write."""
+        """Runs the fleet until the leaders find nothing more to write."""
         self._world.renew_events()
         logs = [each.log for each in self.fleet.controllers]
         for _ in range(MAX_POLLS):
             self._come_to_rest()
             commits = sum(len(log.commits) for log in logs)
             self._find_lost_nodes()
-            for master in self._masters():
-                master.poll()
+            for leader in self._leaders():
+                leader.poll()
             self._world.drain()
             if commits == sum(len(log.commits) for log in logs):
                 return AtRest(self)
-        raise InvariantViolated("I19", "the masters do not stop writing")
+        raise InvariantViolated("I19", "the leaders do not stop writing")
 
     def _find_lost_nodes(self) -> None:
         """A node may have followed a move that a restore has dropped. A person tells it where it lives."""
-        assert self.fleet.root.master is not None
+        assert self.fleet.root.leader is not None
         for node in self.nodes.values() if self.fleet.history.figures.restores else ():
-            node_at = find_node(self.fleet.root.master.state, node.subject)
+            node_at = find_node(self.fleet.root.leader.state, node.subject)
             if node_at is not None and node.is_present and node_at.home.domain != node.domain:
                 self.redirect(node, node_at.home.domain)
 
-    def _masters(self) -> list[Master]:
-        return [self.masters[e.master] for e in self.fleet.controllers if e.master in self.masters]
+    def _leaders(self) -> list[Leader]:
+        return [self.leaders[e.leader] for e in self.fleet.controllers if e.leader in self.leaders]

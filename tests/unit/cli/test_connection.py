@@ -40,18 +40,18 @@ async def test_next_address_is_tried_when_nobody_listens(
     assert len(controller.calls) == 1
 
 
-async def test_next_address_is_tried_when_the_replica_is_no_master(serve: Serve) -> None:
-    standby, master = ScriptedController(), ScriptedController()
+async def test_next_address_is_tried_when_the_replica_is_no_leader(serve: Serve) -> None:
+    standby, leader = ScriptedController(), ScriptedController()
     standby.on(
         policy_pb2.CreatePolicyRequest,
-        Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_MASTER"),
+        Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_LEADER"),
     )
-    master.on(policy_pb2.CreatePolicyRequest, CREATED)
-    servers = f"{await serve(standby)},{await serve(master)}"
+    leader.on(policy_pb2.CreatePolicyRequest, CREATED)
+    servers = f"{await serve(standby)},{await serve(leader)}"
     ran = await ctl("--server", servers, *CREATE)
     assert ran.exit_code == ExitCode.OK
-    assert "NOT_MASTER" in ran.err
-    first, second = standby.calls[0].request, master.calls[0].request
+    assert "NOT_LEADER" in ran.err
+    first, second = standby.calls[0].request, leader.calls[0].request
     assert first == second
 
 
@@ -153,7 +153,7 @@ async def test_who_was_answered_is_not_sent_to_look_for_a_controller(
 
 
 @pytest.mark.usefixtures("one_round")
-async def test_an_outcome_stays_unknown_when_the_next_address_has_no_master(
+async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     serve: Serve, controller: ScriptedController
 ) -> None:
     lost = Fail(grpc.StatusCode.UNAVAILABLE, "no answer came", reason="OUTCOME_UNKNOWN")
@@ -161,7 +161,7 @@ async def test_an_outcome_stays_unknown_when_the_next_address_has_no_master(
     standby = ScriptedController()
     standby.on(
         policy_pb2.CreatePolicyRequest,
-        Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_MASTER"),
+        Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER"),
     )
     ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
     assert "error: UNAVAILABLE: no answer came" in ran.err
@@ -240,7 +240,7 @@ async def test_an_error_shows_reason_facts_violations_and_the_servers_next_step(
             grpc.StatusCode.FAILED_PRECONDITION,
             "region-a decides",
             reason="NOT_MASTER_OF_RECORD",
-            metadata={"master": "region-a-control", "next_step": "ask region-a-control"},
+            metadata={"master_of_record": "region-a-control", "next_step": "ask region-a-control"},
             violations={"spec.version": "too long"},
             retry_after_s=7,
         ),
@@ -248,7 +248,7 @@ async def test_an_error_shows_reason_facts_violations_and_the_servers_next_step(
     ran = await ctl("get", "peers", "--server", await serve(controller))
     for part in (
         "reason: NOT_MASTER_OF_RECORD",
-        "master: region-a-control",
+        "master_of_record: region-a-control",
         "spec.version: too long",
         "retry after: 7s",
         "next step: ask region-a-control",

@@ -242,7 +242,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
     ran = await ctl("federation", "status", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     for part in (
-        "└── a1  LOCAL  master a1-control  term 1.3.2",
+        "└── a1  LOCAL  master-of-record a1-control  term 1.3.2",
         "being transferred to region-a-control",
         "1 open conflict",
         "child link DISCONNECTED\n",

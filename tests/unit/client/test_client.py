@@ -145,12 +145,12 @@ async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out
     assert refused.value.violations == ["domain: too long"]
 
 
-async def test_a_write_goes_to_the_master_that_a_standby_names(
+async def test_a_write_goes_to_the_leader_that_a_standby_names(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
-    standby, hint = ScriptedController(), {"master_address": await serve(controller)}
-    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_MASTER", metadata=hint)
+    standby, hint = ScriptedController(), {"leader_address": await serve(controller)}
+    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
     standby.on(policy_pb2.CreatePolicyRequest, refusal)
     async with AsyncClient(Context(server=await serve(standby), retry_for_s=0)) as client:
         await client.call(policy_pb2.CreatePolicyRequest(policy_id="p1"))

@@ -36,7 +36,7 @@ def key_of(node: str) -> Ed25519Signer:
 
 
 class Directory:
-    """The files of one controller. If it is served again, it is the same controller with a new master. With
+    """The files of one controller. If it is served again, it is the same controller with a new leader. With
     `certificates` it uses TLS.
     """
 
@@ -54,7 +54,7 @@ class Directory:
     async def served(
         self, replica: str = "r1", *, standby: bool = False
     ) -> AsyncIterator[Controller]:
-        """Serves a replica. Unless it is a `standby`, it is master and has its bootstrap record."""
+        """Serves a replica. Unless it is a `standby`, it is leader and has its bootstrap record."""
         tls = None
         if self.certificates is not None:
             tls = TlsSection(str(self.certificates.controller(ROOT).certificate.parent))

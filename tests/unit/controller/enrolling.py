@@ -96,7 +96,7 @@ async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
         running(load_config(federation.config_path(DOMAIN))) as replica,
         open_channel(federation.address(DOMAIN), (), federation.client_tls(DOMAIN)) as channel,
     ):
-        await until(lambda: replica.is_master, "the mastership")
+        await until(lambda: replica.is_leader, "the leadership")
         await until(lambda: DOMAIN in replica.state.authority.records, "the genesis")
         listener = federation.enrollment_address(DOMAIN)
         certificates = federation.certificates

@@ -9,18 +9,18 @@ from enum import Enum
 from pathlib import Path
 
 from controller.eventlog.errors import LogError
-from controller.eventlog.port import CommitAt, Head, Mastership, MastershipLease
-from controller.eventlog.sqlite_log import SqliteLog, SqliteMastershipLease
+from controller.eventlog.port import CommitAt, Head, Leadership, LeadershipLease
+from controller.eventlog.sqlite_log import SqliteLeadershipLease, SqliteLog
 
 
 class LeasedLog(SqliteLog):
-    """A SQLite log that keeps its leases, so that a test can take a mastership away."""
+    """A SQLite log that keeps its leases, so that a test can take a leadership away."""
 
     def __init__(self, path: Path, fresh_identity: str) -> None:
         super().__init__(path, fresh_identity)
-        self.leases: list[SqliteMastershipLease] = []
+        self.leases: list[SqliteLeadershipLease] = []
 
-    async def campaign(self, candidate: str, ttl_s: float) -> SqliteMastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> SqliteLeadershipLease:
         self.leases.append(await super().campaign(candidate, ttl_s))
         return self.leases[-1]
 
@@ -59,7 +59,7 @@ class GatedLog:
     async def head(self) -> Head:
         return await self.log.head()
 
-    async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
+    async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         if not self.gate.is_set():
             self.waiting.set()
             await self.gate.wait()
@@ -67,7 +67,7 @@ class GatedLog:
         failure = self.failures.popleft() if self.failures else None
         if failure is not None and failure[1] is Stands.NOT_WRITTEN:
             raise failure[0]
-        head = await self.log.append(mastership, expected, commit)
+        head = await self.log.append(leadership, expected, commit)
         if failure is not None:
             raise failure[0]
         self.appended.append(commit)
@@ -82,14 +82,14 @@ class GatedLog:
     def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         return self.log.follow(first_offset)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
         return await self.log.campaign(candidate, ttl_s)
 
-    async def current_master(self) -> str | None:
-        return await self.log.current_master()
+    async def current_leader(self) -> str | None:
+        return await self.log.current_leader()
 
-    async def put_record(self, mastership: Mastership, name: str, record: bytes) -> None:
-        await self.log.put_record(mastership, name, record)
+    async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
+        await self.log.put_record(leadership, name, record)
 
     async def get_record(self, name: str) -> bytes:
         return await self.log.get_record(name)

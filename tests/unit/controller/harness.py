@@ -182,7 +182,7 @@ class Controller:
     async def start(
         self, known_invalidations: KnownInvalidations | None = None, *, standby: bool = False
     ) -> None:
-        """Starts it, and waits until it serves and, unless it is a `standby`, is master or has failed.
+        """Starts it, and waits until it serves and, unless it is a `standby`, is leader or has failed.
 
         With `known_invalidations`, it replays its whole log. Raises what ends it before it serves.
         """
@@ -207,7 +207,7 @@ class Controller:
         self.channel = self._open_channel(operator)
         self.stub = Stub(self.channel)
         if not standby:
-            await until(self._has_begun, f"the mastership of {self.name}")
+            await until(self._has_begun, f"the leadership of {self.name}")
 
     async def stop(self) -> None:
         """Stops it, and closes its channels."""
@@ -215,7 +215,7 @@ class Controller:
 
     def _has_begun(self) -> bool:
         lacks_genesis = self.config.trust.genesis and ROOT not in self.state.authority.records
-        return self.host.failure.done() or (self.replica.is_master and not lacks_genesis)
+        return self.host.failure.done() or (self.replica.is_leader and not lacks_genesis)
 
     # Time.
 

@@ -15,7 +15,7 @@ from controller.config.sections import ConfigError
 from controller.features.supply.sboms.index import LiveSboms
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
-from controller.replica.retrying_commits import MasterTask
+from controller.replica.retrying_commits import LeaderTask
 from souverix.trust.transient_errors import is_transient
 from tests.unit.controller.root_files import edit, genesis_that_is_none
 from tests.unit.controller.root_files import laid_out as laid_out
@@ -24,12 +24,12 @@ from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, until
 
 
-async def live(federation: LocalFederation, *master_tasks: MasterTask) -> None:
+async def live(federation: LocalFederation, *leader_tasks: LeaderTask) -> None:
     """Lives as the process does, until something ends it."""
     async with asyncio.timeout(DEADLINE_S):
         async with running(load_config(federation.config_path("global"))) as replica:
-            for master_task in master_tasks:
-                replica.run_on_master(master_task)
+            for leader_task in leader_tasks:
+                replica.run_on_leader(leader_task)
             await asyncio.Event().wait()
 
 
@@ -122,14 +122,14 @@ async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalF
     assert not left
 
 
-async def test_master_tasks_end_although_a_slow_stop_is_cancelled_again(
+async def test_leader_tasks_end_although_a_slow_stop_is_cancelled_again(
     laid_out: LocalFederation,
 ) -> None:
-    master_tasks: list[asyncio.Task[Any] | None] = []
+    leader_tasks: list[asyncio.Task[Any] | None] = []
     close = Journal.close
 
-    async def master_task(_: Journal) -> None:
-        master_tasks.append(asyncio.current_task())
+    async def leader_task(_: Journal) -> None:
+        leader_tasks.append(asyncio.current_task())
         await asyncio.Event().wait()
 
     async def close_slowly(journal: Journal) -> None:
@@ -138,16 +138,16 @@ async def test_master_tasks_end_although_a_slow_stop_is_cancelled_again(
 
     with patch.object(Journal, "close", close_slowly):
         async with running(load_config(laid_out.config_path("global"))) as replica:
-            replica.run_on_master(master_task)
-            await until(lambda: master_tasks, "the master task")
-    assert master_tasks[0] not in asyncio.all_tasks()
+            replica.run_on_leader(leader_task)
+            await until(lambda: leader_tasks, "the leader task")
+    assert leader_tasks[0] not in asyncio.all_tasks()
 
 
 async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) -> None:
     async def failing(_: object) -> None:
-        raise RuntimeError("a master task failed")
+        raise RuntimeError("a leader task failed")
 
-    with pytest.raises(RuntimeError, match="a master task failed"):
+    with pytest.raises(RuntimeError, match="a leader task failed"):
         await live(laid_out, failing)
 
 
@@ -161,9 +161,9 @@ async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
     config = load_config(laid_out.config_path("global"))
     ids = node_ids(10)
     async with running(config) as replica:
-        await until(lambda: replica.is_master and replica.state.authority.records, "the genesis")
+        await until(lambda: replica.is_leader and replica.state.authority.records, "the genesis")
         await create_nodes(laid_out.address("global"), ids)
     with patch.object(LiveSboms, "claim_of", autospec=True, side_effect=LiveSboms.claim_of) as look:
         async with running(config) as replica:
-            await until(lambda: replica.is_master and look.call_count >= len(ids), "the search")
+            await until(lambda: replica.is_leader and look.call_count >= len(ids), "the search")
             assert not [node for node in ids if replica.state.table.hot("global", f"nodes/{node}")]

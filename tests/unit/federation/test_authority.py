@@ -99,17 +99,17 @@ def test_term_is_the_path_of_terms() -> None:
     assert table(record("region-a", term=4)).term_of("edge-a1") == (1, 4, 1)
 
 
-def test_event_of_an_unbroken_mastership_ranks_at_the_current_term() -> None:
+def test_event_of_an_unbroken_tenure_ranks_at_the_current_term() -> None:
     made = table(record("region-a", term=2), record("edge-a1", since=[1, 1, 1]))
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 1, 1))) == (1, 2, 1)
 
 
-def test_event_from_before_its_masters_mastership_keeps_its_own_term() -> None:
+def test_event_from_before_its_masters_tenure_keeps_its_own_term() -> None:
     made = table(record("edge-a1", term=3, since=[1, 1, 3]))
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 1, 1))) == (1, 1, 1)
 
 
-def test_event_from_before_the_mastership_keeps_its_term_although_that_is_newer_above() -> None:
+def test_event_from_before_the_tenure_keeps_its_term_although_that_is_newer_above() -> None:
     """The transfer was written by a controller that did not yet know term 2 of the region."""
     made = table(record("region-a", term=2), record("edge-a1", term=2, since=[1, 1, 2]))
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 2, 1))) == (1, 2, 1)
@@ -205,7 +205,7 @@ def test_planned_transfer_first_names_who_is_to_follow() -> None:
     assert (made.term, list(made.since)) == (1, [1, 1, 1])
 
 
-def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_mastership() -> None:
+def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_tenure() -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
     made = next_record(current, "region-a-control", force=True, reason="fire", parent_term=(1, 4))
     assert (made.master_of_record, made.next_master, made.forced) == ("region-a-control", "", True)

@@ -31,7 +31,7 @@ class Site:
         )
         offer = MoveReply(offer=ParentOffer(controller=root.name))
         root.submit(lambda p: moves.reply(p, self.move, offer))
-        assert self.lead() is Phase.OFFERED
+        assert self.coordinate() is Phase.OFFERED
         zone.receive_from(root)
         placed = Placement(domain="zone", epoch=1)
         zone.submit(lambda p: p.write("zone", NODE, PLACEMENT, placed, principal="user:test"))
@@ -43,19 +43,19 @@ class Site:
         [move] = known_moves(self.root.state)
         return move
 
-    def lead(self) -> Phase:
+    def coordinate(self) -> Phase:
         """Lets the root do all that is due."""
         while True:
             if Phase(self.move.phase) in moves.COPYING_PHASES:
                 self.root.submit(lambda p: move_nodes(p, self.move, [NODE]))
             if not moves.is_due(self.root.state, self.move):
                 return Phase(self.move.phase)
-            self.root.submit(lambda p: moves.lead(p, self.move))
+            self.root.submit(lambda p: moves.coordinate(p, self.move))
 
     def successor(self) -> MemoryController:
         """Returns the zone's controller after its switch, with an empty log."""
         self.root.receive_from(self.zone)
-        assert self.lead() is Phase.COPIED
+        assert self.coordinate() is Phase.COPIED
         successor = MemoryController("new-control", "new", self.root.root_signer)
         successor.signer = self.zone.signer
         return successor
@@ -66,7 +66,7 @@ class Site:
         successor.receive_from(self.root)
         successor.submit(lambda p: moves.reply(p, self.move, MoveReply(serves={})))
         self.root.receive_from(successor)
-        assert self.lead() is Phase.DONE
+        assert self.coordinate() is Phase.DONE
 
 
 @pytest.fixture
@@ -86,13 +86,13 @@ def receive_control_lane(to: MemoryController, sender: MemoryController, without
             to.receive(sender.name, run)
 
 
-def test_the_leader_waits_for_reports_that_the_last_event_of_the_source_has_overtaken(
+def test_the_coordinator_waits_for_reports_that_the_last_event_of_the_source_has_overtaken(
     site: Site,
 ) -> None:
     receive_control_lane(site.root, site.zone)
-    assert site.lead() is Phase.OFFERED
+    assert site.coordinate() is Phase.OFFERED
     site.root.receive_from(site.zone)
-    assert site.lead() is Phase.COPIED
+    assert site.coordinate() is Phase.COPIED
     assert ACTUAL_STATE.read(site.root.state, "new", NODE) == REPORT
 
 
@@ -106,7 +106,7 @@ def test_the_successor_waits_for_copies_that_the_last_step_has_overtaken(site: S
     assert ACTUAL_STATE.read(successor.state, "new", NODE) == REPORT
 
 
-def test_the_leader_waits_for_writes_that_the_end_of_a_former_parent_has_overtaken(
+def test_the_coordinator_waits_for_writes_that_the_end_of_a_former_parent_has_overtaken(
     site: Site,
 ) -> None:
     root, region = site.root, site.region
@@ -115,10 +115,10 @@ def test_the_leader_waits_for_writes_that_the_end_of_a_former_parent_has_overtak
     region.receive_from(root)
     region.submit(lambda p: moves.state_end(p, site.move))
     receive_control_lane(root, region, without="zone")
-    site.lead()
+    site.coordinate()
     assert list(site.move.open_writers) == [region.name]
     root.receive_from(region)
-    site.lead()
+    site.coordinate()
     assert not site.move.open_writers
     assert "policies/p1" in root.state.subjects_of("new", "policies")
 
@@ -140,6 +140,6 @@ def test_a_controller_that_a_former_parent_makes_up_writes_nothing_for_the_succe
     stranger.receive_from(site.region)
     stranger.write_policy("zone", "forged")
     site.root.receive_from(stranger)
-    site.lead()
+    site.coordinate()
     assert "policies/p1" in site.root.state.subjects_of("zone", "policies")
     assert "policies/p1" not in site.root.state.subjects_of("new", "policies")

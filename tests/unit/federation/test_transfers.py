@@ -69,7 +69,7 @@ def test_a_forced_transfer_waits_for_nobody() -> None:
     assert settle(top) == 0
 
 
-def test_calling_off_takes_a_term_and_keeps_the_mastership_unbroken() -> None:
+def test_calling_off_takes_a_term_and_keeps_the_tenure_unbroken() -> None:
     top, region = tree()
     begin(top, top.name)
     region.receive_from(top)

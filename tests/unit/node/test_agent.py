@@ -221,7 +221,7 @@ async def test_a_lower_fence_is_left_and_counted_and_its_command_not_run(tmp_pat
     assert controller.hellos[-1].highest_fence.fencing_token == 7
 
 
-async def test_a_successor_on_another_address_is_found_and_the_old_master_refused(
+async def test_a_successor_on_another_address_is_found_and_the_old_leader_refused(
     tmp_path: Path,
 ) -> None:
     old, new = ScriptedController(), ScriptedController()
@@ -229,7 +229,7 @@ async def test_a_successor_on_another_address_is_found_and_the_old_master_refuse
     async with serving(old), serving(new):
         async with running_agent(tmp_path, old.address, new.address):
             await until(lambda: NODE in old.open_streams)
-            goodbye = nodelink_pb2.LinkGoodbye(reason=nodelink_pb2.LINK_END_NOT_MASTER)
+            goodbye = nodelink_pb2.LinkGoodbye(reason=nodelink_pb2.LINK_END_NOT_LEADER)
             old.script.instead_of_welcome = goodbye
             await old.send(NODE, goodbye=goodbye)
             await until(lambda: new.heartbeats)  # then it has stored the fence

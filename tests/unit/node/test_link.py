@@ -222,11 +222,11 @@ def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
 def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
     link = dialled()
     goodbye = nodelink_pb2.LinkGoodbye(
-        reason=nodelink_pb2.LINK_END_NOT_MASTER, message="ask b", retry_after=duration(7)
+        reason=nodelink_pb2.LINK_END_NOT_LEADER, message="ask b", retry_after=duration(7)
     )
     effects = link.receive(frame(1, goodbye=goodbye), 0.0)
     assert effects == [
-        LinkClosed("a", Trigger.SENT_AWAY, "LINK_END_NOT_MASTER ask b", was_established=False)
+        LinkClosed("a", Trigger.SENT_AWAY, "LINK_END_NOT_LEADER ask b", was_established=False)
     ]
     assert link.tick(7.6) == []
     assert link.tick(7.8) == [Dial("a")]

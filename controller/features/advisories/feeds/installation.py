@@ -55,5 +55,5 @@ def install(host: Host) -> LiveFeeds:
         # Not at the top: httpx loads slowly.
         from controller.features.advisories.feeds.sources import ScheduledSource
 
-        host.run_on_master(ScheduledSource(source, feeds), needs_signing_key=False)
+        host.run_on_leader(ScheduledSource(source, feeds), needs_signing_key=False)
     return feeds

@@ -73,7 +73,7 @@ class ScheduledSource:
                 retry_s = min(2 * retry_s or FIRST_RETRY_S, interval_s) if problem else 0.0
                 await asyncio.sleep(retry_s or interval_s)
         finally:
-            self._feeds.note(self._name, "")  # It is the next master's matter.
+            self._feeds.note(self._name, "")  # It is the next leader's matter.
 
     async def attempt(self, journal: Journal) -> str:
         """Imports the file if it has changed. Returns why that failed, or an empty text."""

@@ -1,4 +1,4 @@
-"""Keeps the attention items of vulnerabilities current, on master and standby. Without a feed it only waits."""
+"""Keeps the attention items of vulnerabilities current, on leader and standby. Without a feed it only waits."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 
 
 def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> LiveMatches:
-    """Matches on master and standby, and serves the answers and the gauges."""
+    """Matches on leader and standby, and serves the answers and the gauges."""
     replica, sboms = host.replica, host.get(LiveSboms)
     matches = LiveMatches(replica, sboms, feeds, suppressions)
     host.run_always(matches)

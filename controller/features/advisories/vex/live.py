@@ -40,7 +40,7 @@ class _Verified(NamedTuple):
 
 
 class LiveSuppressions:
-    """The suppressions of one replica, master or standby."""
+    """The suppressions of one replica, leader or standby."""
 
     def __init__(self, state: State) -> None:
         self._state = state

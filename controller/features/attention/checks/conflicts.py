@@ -156,7 +156,7 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
         f"controllers/{controller}",
         Severity.MEDIUM,
         since_ms,
-        f"{controller} wrote as master after its term had ended, last {record.details['last']}",
+        f"{controller} wrote as master-of-record after its term had ended, last {record.details['last']}",
         f"souverixctl describe domain {domain}",
     )
     return CheckResult((condition,), end_ms)

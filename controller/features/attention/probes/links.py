@@ -45,7 +45,7 @@ class PeerSignals(NamedTuple):
     skew_ms: int | None = None
 
 
-@probe(master_only=True)
+@probe(leader_only=True)
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     """Checks each controller with which a session is syncing."""
     for view in context.peers():
@@ -98,7 +98,7 @@ class LimitSignal(NamedTuple):
     waits: tuple[str, ...] = ()
 
 
-@probe(master_only=True)
+@probe(leader_only=True)
 def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
     """Checks each child that has limits."""
     for view in context.peers():
@@ -144,7 +144,7 @@ class BacklogSignal(NamedTuple):
     in_sync_ms: int
 
 
-@probe(master_only=True)
+@probe(leader_only=True)
 def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
     """Yields the connected nodes with many waiting reports."""
     replica, now_s = context.replica, time.monotonic()

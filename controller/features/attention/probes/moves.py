@@ -1,4 +1,4 @@
-"""The ends of the moves that this controller has led: who may still write for a successor, and who came too late."""
+"""Finished moves that this controller coordinated: who may still write for a successor, and who came too late."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ class Running(NamedTuple):
 
 
 class LiveSboms:
-    """The SBOM index of one replica. `run` must be running, and `lineage.run` while the replica is master."""
+    """The SBOM index of one replica. `run` must be running, and `lineage.run` while the replica is leader."""
 
     def __init__(
         self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path

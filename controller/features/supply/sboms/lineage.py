@@ -53,13 +53,13 @@ class Lineage(Reconciler[str]):
         self._pending: dict[str, Sequence[Observed]] = {}
 
     def begin(self) -> None:
-        """Requeues all nodes, to write histories that no master has written."""
+        """Requeues all nodes, to write histories that no leader has written."""
         self._pending.clear()
         self._requeue_all()
 
     def observe(self, subject: str, observed: Sequence[Observed]) -> None:
         """Takes the current documents of a node. Those that differ from the recorded ones are written."""
-        if observed and self.replica.is_master and len(self._pending) < MAX_PENDING:
+        if observed and self.replica.is_leader and len(self._pending) < MAX_PENDING:
             self._pending[subject] = observed
             self.queue.add(subject)
 

@@ -92,7 +92,7 @@ spec:
       annotations: {{- include "souverix.podAnnotations" (list . "controller" $checksum) | nindent 8 }}
     spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
-      # The controller has 20 s to end calls and sessions, and to hand over the mastership.
+      # The controller has 20 s to end calls and sessions, and to hand over the leadership.
       terminationGracePeriodSeconds: 30
       {{- if $own.authoritySecret }}
       initContainers:
@@ -223,7 +223,7 @@ spec:
 {{- if ne $own.service.type "ClusterIP" }}
 {{- range until (int $own.replicas) }}
 ---
-# Clients know the addresses of all replicas, and find the master themselves.
+# Clients know the addresses of all replicas, and find the leader themselves.
 apiVersion: v1
 kind: Service
 metadata:

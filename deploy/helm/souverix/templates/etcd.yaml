@@ -72,7 +72,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # A member without a leader is not ready, but a restart would not help it.
+          # A member without an etcd leader is not ready, but a restart would not help it.
           livenessProbe:
             tcpSocket: {port: 2381}
             initialDelaySeconds: 10

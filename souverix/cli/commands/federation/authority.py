@@ -69,7 +69,7 @@ def _state(domain: domain_pb2.Domain) -> str:
 COLUMNS: Columns = {
     "DOMAIN": "id",
     Minor("LEVEL"): "authority.record.level",
-    "MASTER": "authority.record.master_of_record",
+    "MASTER-OF-RECORD": "authority.record.master_of_record",
     Minor("TERM"): "authority.term_path",
     "CONTROLLER": "authority.record.controller",
     "AUTONOMY": lambda domain: autonomy(domain.authority.record),
@@ -93,8 +93,8 @@ def get_authority(
     """Show the authority record of a domain; without DOMAIN, those of all known domains.
 
     For one domain, it also lists every other controller that is, or may consider itself, the master-of-record:
-    rivals, the next master, and former masters that have not been heard from since. With a filter of nodes, it
-    lists the domains, from DOMAIN down, that contain such a node.
+    rivals, the next master-of-record, and former masters-of-record that have not been heard from since. With a filter
+    of nodes, it lists the domains, from DOMAIN down, that contain such a node.
 
     \b
     souverixctl get authority edge-zone-a1
@@ -148,7 +148,7 @@ autonomy_and_sync_options = combined(
 @option("--reason TEXT", "The reason.")
 @options.change_options
 def set_authority(session: Session, domain: str, **given: Any) -> None:
-    """Change the autonomy of a domain's controller, or how it syncs. The master of the parent domain decides.
+    """Change the autonomy of a domain's controller, or how it syncs. The master-of-record of the parent domain decides.
 
     The controller follows as soon as it has received the change, without a restart.
 
@@ -182,7 +182,7 @@ def retire(session: Session, domain: str, **given: Any) -> None:
     """Close a domain for good, with its nodes and all that it declares. This cannot be undone.
 
     It then counts nowhere, its controller and its certificates are refused, and its id is never used again. Its history
-    stays readable. The master of the parent domain decides.
+    stays readable. The master-of-record of the parent domain decides.
 
     \b
     souverixctl federation retire edge-zone-a1 --reason "site closed"
@@ -216,7 +216,7 @@ def _confirm_retirement(name: str) -> None:
 @options.wait_timeout_option("5m")
 @options.change_options
 def transfer(session: Session, domain: str, **given: Any) -> None:
-    """Transfer the authority over a domain. Ask the master of the parent domain; only this one may do it.
+    """Transfer the authority over a domain. Ask the master-of-record of the parent domain; only this one may do it.
 
     A planned transfer waits until the present master-of-record releases the domain. A forced transfer does not. Later
     writes of the old master-of-record are then kept, but they lose to writes of the new term.

@@ -237,7 +237,7 @@ def _show_export(
             why = f" ({payload.reason})" if payload.reason else ""
             session.output.warn(
                 f"payload {payload.digest} is needed there, but is not here for that domain{why}: upload it to the "
-                "master with --domain, or import its image there, and export again"
+                "leader with --domain, or import its image there, and export again"
             )
         elif payload.digest in summary.feed_packs:
             session.output.note(f"advisories {payload.digest}, {decimal(payload.size_bytes)}")

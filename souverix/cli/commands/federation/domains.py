@@ -134,7 +134,7 @@ DOMAINS = Resource(
         "NODES": "summary.node_count",
         "SUBTREE": "summary.subtree_node_count",
         Minor("LEVEL"): "authority.record.level",
-        "MASTER": "authority.record.master_of_record",
+        "MASTER-OF-RECORD": "authority.record.master_of_record",
         Minor("TERM"): "authority.term_path",
         Minor("AS OF"): "as_of_time",
         Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
@@ -290,7 +290,7 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
 @combined(*DOMAINS.spec_options)
 @options.write_options
 def create_domain(session: Session, id: str, file: str | None, **given: Any) -> None:
-    """Create a domain below an existing one. The master of the parent domain decides.
+    """Create a domain below an existing one. The master-of-record of the parent domain decides.
 
     \b
     souverixctl create domain edge-zone-a3 --parent region-a --kind edge-zone

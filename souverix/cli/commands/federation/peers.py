@@ -148,7 +148,7 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
     authority = [
         (domain.id, "bold"),
         (enum_field_name(record, "level") or "level unknown", "cyan"),
-        (f"master {record.master_of_record or NOTHING}", ""),
+        (f"master-of-record {record.master_of_record or NOTHING}", ""),
         (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
     ]
     details = [(f"autonomy: {autonomy(record)}", "dim")]

@@ -16,7 +16,7 @@ from souverix.v1 import replica_pb2
 
 REPLICAS: Columns = {
     "REPLICA": "id",
-    "MASTER": lambda replica: "yes" if replica.is_master else "no",
+    "LEADER": lambda replica: "yes" if replica.is_leader else "no",
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",

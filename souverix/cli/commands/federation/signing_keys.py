@@ -125,8 +125,8 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
     """Revoke the streams of a controller below. Its later events are void everywhere, and its keys are no longer
     accepted.
 
-    The controller can continue as a new incarnation, with a newly granted key. Only the master of the parent of its
-    domain may revoke its streams.
+    The controller can continue as a new incarnation, with a newly granted key. Only the master-of-record of the parent
+    of its domain may revoke its streams.
 
     \b
     souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h

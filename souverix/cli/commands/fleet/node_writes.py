@@ -56,7 +56,7 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
 @options.reason_option
 @options.change_options
 def move_node(session: Session, **given: Any) -> None:
-    """Move a node to another domain. The master of the nearest domain above both domains decides.
+    """Move a node to another domain. The master-of-record of the nearest domain above both domains decides.
 
     \b
     souverixctl set placement a1-gw-1 --domain edge-zone-a2 --reason "rewired"

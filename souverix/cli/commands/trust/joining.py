@@ -20,7 +20,7 @@ from souverix.client.errors import BadInput
 from souverix.join.child import ask_parent, read_request
 from souverix.join.listener import Issued, VerifiedController, answer_of, ask_issuer, check_issued
 from souverix.join.pending_key import KEY_FILE, pending_key
-from souverix.join.replica import ask_master
+from souverix.join.replica import ask_leader
 from souverix.join.token import Token, given_token
 from souverix.settings.options import option
 from souverix.trust.authority import new_request
@@ -125,7 +125,7 @@ def admit(session: Session, request: str, out: Path) -> None:
     name = token.details.name
     if isinstance(message, join_pb2.JoinReplicaRequest):
         with new_file(out) as file:
-            asyncio.run(ask_master(token, message, file, WAIT_S))
+            asyncio.run(ask_leader(token, message, file, WAIT_S))
         done, who = (
             f"replica {name} of {token.domain} is admitted",
             {"domain": token.domain, "replica": name},

@@ -1,4 +1,4 @@
-"""Webhooks and audit entries over real connections: the receiver is away, the master changes, and nothing is lost."""
+"""Webhooks and audit entries over real connections: the receiver is away, the leader changes, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def hook() -> Iterator[WebhookReceiver]:
 
 @contextlib.asynccontextmanager
 async def running(root: Controller, export: Export) -> AsyncIterator[None]:
-    """Sends as the master does. A new export after the block is like the next master's."""
+    """Sends as the leader does. A new export after the block is like the next leader's."""
     task = asyncio.create_task(export.run(root.replica.journal()))
     yield
     assert not task.done(), task.exception()
@@ -109,7 +109,7 @@ async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
     assert ended["data"] == began["data"]
 
 
-async def test_the_next_master_repeats_nothing_and_tells_what_ended_meanwhile(
+async def test_the_next_leader_repeats_nothing_and_tells_what_ended_meanwhile(
     root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1", "n2")
@@ -217,7 +217,7 @@ def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditE
     return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
 
 
-async def test_no_entry_is_missing_after_an_outage_and_a_change_of_masters(
+async def test_no_entry_is_missing_after_an_outage_and_a_change_of_leaders(
     root: Controller,
 ) -> None:
     await audit(root, 1, 2)

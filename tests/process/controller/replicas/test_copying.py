@@ -31,7 +31,7 @@ from tools.lab.channels import open_channel
 from tools.lab.waiting import until
 
 
-async def test_what_was_acknowledged_outlasts_the_disk_of_the_master(replicas: Replicas) -> None:
+async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: Replicas) -> None:
     second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
@@ -41,7 +41,7 @@ async def test_what_was_acknowledged_outlasts_the_disk_of_the_master(replicas: R
     assert second.blobs.digests() == [sha256_digest(SBOM)]
 
     await replicas.lose("r1")
-    await until(lambda: second.replica.is_master, "the fail-over")
+    await until(lambda: second.replica.is_leader, "the fail-over")
     stub = replicas.stubs["r2"]
     request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(payload))
     assert await joined(stub.DownloadPayload(request)) == payload
@@ -150,7 +150,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     # Segments that the replay does not need are copied in the background, newest first.
     await until(lambda: any(segment.first == 0 for segment in copied()), "the oldest segment")
     await replicas.lose("r1")
-    await until(lambda: second.is_master, "the fail-over")
+    await until(lambda: second.is_leader, "the fail-over")
     assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
     assert (await second.log.read(0, 1))[0][0] == 0
 

@@ -68,7 +68,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     )
     await replicas.in_step("r1")
     await replicas.lose("r1")
-    await until(lambda: second.is_master, "the fail-over")
+    await until(lambda: second.is_leader, "the fail-over")
     assert second.keys.store.shared.entries == first.keys.store.shared.entries
 
 
@@ -96,7 +96,7 @@ async def test_content_is_not_called_absent_before_the_stores_are_compared(
     await replicas.stubs["r1"].UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     await replicas.stop("r1")
     second = await replicas.start("r2")
-    await until(lambda: second.replica.is_master, "the fail-over")
+    await until(lambda: second.replica.is_leader, "the fail-over")
     assert await codes(b"image", SBOM) == {grpc.StatusCode.UNAVAILABLE}
     assert "r1" in await doubt()
 

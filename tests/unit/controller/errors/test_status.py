@@ -77,7 +77,7 @@ def test_error_the_caller_must_act_on_has_its_code_and_no_retry(
 @pytest.mark.parametrize(
     ("error", "code", "reason"),
     [
-        (JournalClosed("x"), Code.UNAVAILABLE, "NOT_MASTER"),
+        (JournalClosed("x"), Code.UNAVAILABLE, "NOT_LEADER"),
         (JournalOverloaded("x"), Code.RESOURCE_EXHAUSTED, "OVERLOADED"),
         (WriteOutcomeUnknown("x"), Code.UNAVAILABLE, "OUTCOME_UNKNOWN"),
         (log_errors.LogUnavailable("x"), Code.UNAVAILABLE, "LOG_UNAVAILABLE"),
@@ -91,9 +91,9 @@ def test_error_that_passes_says_when_to_try_again(
     assert retry_ms_of(status) == DEFAULT_RETRY_MS
 
 
-def test_a_replica_that_is_not_the_master_says_what_to_do_whatever_the_cause() -> None:
-    status = status_of(JournalClosed("the mastership is lost"))
-    assert status.message.startswith("the mastership is lost; ask the other addresses")
+def test_a_replica_that_is_not_the_leader_says_what_to_do_whatever_the_cause() -> None:
+    status = status_of(JournalClosed("the leadership is lost"))
+    assert status.message.startswith("the leadership is lost; ask the other addresses")
 
 
 def test_a_malformed_request_names_its_field() -> None:

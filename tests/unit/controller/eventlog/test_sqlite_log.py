@@ -114,7 +114,7 @@ async def test_a_commit_that_the_disk_did_not_confirm_is_found_to_stand_once(
 ) -> None:
     lease = await log.campaign("a", 5)
     fail_commits(1)
-    head = await log.append(lease.mastership, await log.head(), b"one")
+    head = await log.append(lease.leadership, await log.head(), b"one")
     assert await log.head() == head
     assert await log.read(0, 100) == [(0, b"one")]
 
@@ -125,20 +125,20 @@ async def test_a_disk_that_never_confirms_leaves_the_outcome_unknown(
     lease = await log.campaign("a", 5)
     fail_commits(1000)
     with pytest.raises(OutcomeUnknown, match="disk I/O error"):
-        await log.append(lease.mastership, await log.head(), b"one")
+        await log.append(lease.leadership, await log.head(), b"one")
 
 
 async def test_a_full_disk_refuses_commits_until_there_is_room(log: SqliteLog) -> None:
     lease = await log.campaign("a", 5)
-    head = await log.append(lease.mastership, await log.head(), b"before")
+    head = await log.append(lease.leadership, await log.head(), b"before")
     pages = await pragma(log, "page_count")
     await pragma(log, f"max_page_count = {pages}")
     with pytest.raises(LogUnavailable, match="full"):
-        await log.append(lease.mastership, head, bytes(100_000))
+        await log.append(lease.leadership, head, bytes(100_000))
     assert lease.valid
     assert await log.read(0, 100) == [(0, b"before")]
     await pragma(log, f"max_page_count = {pages + 100}")
-    head = await log.append(lease.mastership, head, b"after")
+    head = await log.append(lease.leadership, head, b"after")
     assert await log.read(0, 100) == [(0, b"before"), (1, b"after")]
 
 
@@ -151,17 +151,17 @@ async def test_an_election_that_could_not_be_written_down_is_by_the_first_commit
     earlier = await log.campaign("b", 5)
     await earlier.release()
     lease = await log.campaign("b", 5)
-    tokens = [held.mastership.token for held in (first, earlier, lease)]
+    tokens = [held.leadership.token for held in (first, earlier, lease)]
     assert tokens == sorted(set(tokens))
     await pragma(log, "query_only = OFF")
     with pytest.raises(Fenced):
-        await log.append(earlier.mastership, await log.head(), b"too late")
-    await log.append(lease.mastership, await log.head(), b"one")
+        await log.append(earlier.leadership, await log.head(), b"too late")
+    await log.append(lease.leadership, await log.head(), b"one")
     await lease.release()
     other = SqliteLog(tmp_path / "log.db", "uuid-2")
     await other.open(NONCE)
     successor = await other.campaign("c", 5)
-    assert successor.mastership.token > lease.mastership.token
+    assert successor.leadership.token > lease.leadership.token
     await other.close()
 
 

@@ -20,7 +20,7 @@ def directory(tmp_path: Path) -> Directory:
 
 @pytest.fixture
 async def served(directory: Directory) -> AsyncIterator[Controller]:
-    """The root's controller, master of its log, with the node n1."""
+    """The root's controller, leader of its log, with the node n1."""
     async with directory.served() as controller:
         await controller.create_node("n1")
         yield controller

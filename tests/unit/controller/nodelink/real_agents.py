@@ -17,7 +17,7 @@ def fact(controller: Controller, aspect: str) -> Any:
 
 
 async def give_way(first: Controller, second: Controller) -> None:
-    """Makes `second` the master in place of `first`."""
+    """Makes `second` the leader in place of `first`."""
     first.host.node_links.stop()
     first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
     first.replica.log.campaign = _never  # type: ignore[method-assign]

@@ -134,7 +134,7 @@ async def test_invalid_values_do_not_reach_the_log(
     assert counts(served).repaired == 1
 
 
-async def test_no_new_link_source_or_master_refills_the_budget(directory: Directory) -> None:
+async def test_no_new_link_source_or_leader_refills_the_budget(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         await live(served, events(20))
@@ -168,7 +168,7 @@ async def test_large_reports_that_are_dropped_do_not_wait_one_by_one(
     assert counts(served).invalid == 3
 
 
-async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_master(
+async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_leader(
     directory: Directory,
 ) -> None:
     async with directory.served() as served:

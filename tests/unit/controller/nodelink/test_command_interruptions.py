@@ -1,4 +1,4 @@
-"""Commands while the master changes, or its log is away."""
+"""Commands while the leader changes, or its log is away."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
 AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
 
 
-async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_master(
+async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(
     directory: Directory,
 ) -> None:
     async with directory.served() as first:
@@ -45,7 +45,7 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
             await agent.hear("command")
     async with directory.served() as second:
         delivery = await reached(second, once.name, INDETERMINATE)
-        assert (delivery.reason, delivery.attempts) == ("MASTER_CHANGED", 1)
+        assert (delivery.reason, delivery.attempts) == ("LEADER_CHANGED", 1)
         agent = ScriptedAgent(second)
         await agent.greet()
         frame = await agent.hear("command")
@@ -54,10 +54,10 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
         await agent.hear("result_ack")
         delivery = (await deliveries(second, once.name))[0]
         assert (delivery.state, delivery.late_result) == (INDETERMINATE, True)
-        assert delivery.reason == "MASTER_CHANGED_THEN_SUCCEEDED"
+        assert delivery.reason == "LEADER_CHANGED_THEN_SUCCEEDED"
 
 
-async def test_what_waits_survives_a_change_of_master(directory: Directory) -> None:
+async def test_what_waits_survives_a_change_of_leader(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         command = await issue(first, "n1", semantics=AT_MOST_ONCE)
@@ -89,7 +89,7 @@ async def test_commands_are_refused_at_a_standby(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.replayed()
         code, info, _ = await refusal(standby.stub.IssueCommand(asking("n1")))
-        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_MASTER")
+        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
 
 
 async def known_key(served: Controller) -> None:

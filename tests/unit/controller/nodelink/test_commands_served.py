@@ -263,7 +263,7 @@ async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_oth
     assert alone.target_count == 1
 
 
-async def test_a_domain_declared_while_the_master_works_is_delivered_to(served: Controller) -> None:
+async def test_a_domain_declared_while_the_leader_works_is_delivered_to(served: Controller) -> None:
     await served.declare("cluster-1")
     await served.create_node("n2", "cluster-1")
     agent = ScriptedAgent(served, "n2")

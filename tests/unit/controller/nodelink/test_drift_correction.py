@@ -197,7 +197,7 @@ async def test_a_node_behind_a_relay_gets_its_desired_state(
     assert frame.desired_state.target_version == "1.0.0"
 
 
-async def test_the_next_master_sends_what_is_desired(directory: Directory) -> None:
+async def test_the_next_leader_sends_what_is_desired(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         await correct(first)

@@ -287,7 +287,7 @@ async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
     assert results == [SUCCEEDED, EXPIRED]
 
 
-async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_master(
+async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_leader(
     served: Controller, directory: Directory, tmp_path: Path
 ) -> None:
     async with (

@@ -44,7 +44,7 @@ async def test_the_interval_follows_the_zone_on_links_that_stand(tmp_path: Path)
         assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 15
 
 
-async def test_the_next_master_knows_the_size_of_the_zone_before_its_nodes_are_back(
+async def test_the_next_leader_knows_the_size_of_the_zone_before_its_nodes_are_back(
     tmp_path: Path,
 ) -> None:
     directory = Directory(tmp_path, max_heartbeats_per_s=0.1)

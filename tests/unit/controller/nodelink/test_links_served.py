@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.eventlog.sqlite_log import SqliteMastershipLease
+from controller.eventlog.sqlite_log import SqliteLeadershipLease
 from controller.fleet.connectivity.timing import DIALS_PER_S
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
@@ -36,7 +36,7 @@ def mode_of(controller: Controller, node: str = "n1") -> int:
     return int(body.mode) if body is not None else 0
 
 
-async def test_a_known_node_is_welcome_under_the_masters_fence(served: Controller) -> None:
+async def test_a_known_node_is_welcome_under_the_leaders_fence(served: Controller) -> None:
     welcome = await ScriptedAgent(served).greet()
     assert (welcome.welcome.domain, welcome.welcome.reports_acknowledged) == (ROOT, 0)
     assert welcome.welcome.heartbeat_interval.ToMilliseconds() == 10_000
@@ -284,31 +284,31 @@ async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Con
     await until(lambda: served.host.node_links.links.get("n1") is None)
     assert mode_of(served) == LIVE
     refused = await ScriptedAgent(served).greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
+    assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
 
 
-async def test_a_standby_names_the_master(directory: Directory) -> None:
+async def test_a_standby_names_the_leader(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.replayed()
         refused = await ScriptedAgent(standby).greet()
-        assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
+        assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
         assert "r1@" in refused.goodbye.message
         assert refused.fence.fencing_token == 0
 
 
 async def test_a_replica_sends_no_caller_to_itself(served: Controller) -> None:
-    assert await served.log.current_master()
-    assert await served.replica.master_hint.address() == ""
+    assert await served.log.current_leader()
+    assert await served.replica.leader_hint.address() == ""
 
 
-async def test_a_lost_mastership_ends_the_links_and_the_next_has_a_higher_fence(
+async def test_a_lost_leadership_ends_the_links_and_the_next_has_a_higher_fence(
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
     first = await agent.greet()
     await served.log.leases[-1].release()
     end = await agent.hear("goodbye")
-    assert end.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
+    assert end.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
     await until(lambda: served.host.node_links.link_manager.is_serving)
     second = await ScriptedAgent(served).greet()
     assert second.fence.fencing_token > first.fence.fencing_token
@@ -321,10 +321,10 @@ async def test_without_a_valid_lease_no_frame_but_a_goodbye_leaves(
     await agent.greet()
     link = served.host.node_links.links.get("n1")
     assert link is not None
-    monkeypatch.setattr(SqliteMastershipLease, "valid", False)
+    monkeypatch.setattr(SqliteLeadershipLease, "valid", False)
     link.send(nodelink_pb2.ConnectResponse(command=nodelink_pb2.CommandFrame(command_id="c")))
     frame = await agent.hear()
-    assert frame.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
+    assert frame.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
 
 
 async def test_transitions_of_many_nodes_share_commits(served: Controller) -> None:

@@ -1,4 +1,4 @@
-"""The project's own agent against the controller's side: reports, commands, changes of master."""
+"""The project's own agent against the controller's side: reports, commands, changes of leader."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
 
-async def test_an_agent_follows_its_controller_to_the_next_master(tmp_path: Path) -> None:
+async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path) -> None:
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with (
         directory.served("r1") as first,

@@ -25,7 +25,7 @@ from tools.lab.waiting import until
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_a_relay_is_welcome_under_the_masters_fence(served: Controller) -> None:
+async def test_a_relay_is_welcome_under_the_leaders_fence(served: Controller) -> None:
     welcome = (await ScriptedRelay(served).greet()).welcome
     assert welcome.fence.fencing_token == served.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY

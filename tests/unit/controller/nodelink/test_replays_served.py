@@ -171,7 +171,7 @@ async def test_a_malformed_question_is_refused(served: Controller, fields: Any) 
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_replica_that_is_not_the_master_knows_of_no_returns(directory: Directory) -> None:
+async def test_a_replica_that_is_not_the_leader_knows_of_no_returns(directory: Directory) -> None:
     async with directory.served() as _, directory.served("r2", standby=True) as standby:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await listed(standby)

@@ -130,7 +130,7 @@ async def test_the_last_report_of_an_agent_that_stops_is_committed(served: Contr
 
 
 async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]]], int]:
-    """Lets nodes report over links that break, to masters that end. Returns their events, and the commits of these."""
+    """Lets nodes report over links that break, to leaders that end. Returns their events, and the commits of these."""
     chance, directory = random.Random(seed), Directory(path)
     made: dict[str, list[Report]] = {f"n{number}": [] for number in range(4)}
     agents: dict[str, ScriptedAgent] = {}

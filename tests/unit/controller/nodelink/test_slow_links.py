@@ -246,7 +246,7 @@ async def test_on_a_fast_line_a_dead_peer_is_noticed_after_the_plain_limit(
         await site.until(lambda: site.inventory("n1"))
         [link] = links = site.served.host.node_links.links
         calls, site.line.round_trip_s = site.line.calls, 10_000.0
-        await site.served.clock.advance(seconds=links.timing.master_silence_s + 1)
+        await site.served.clock.advance(seconds=links.timing.leader_silence_s + 1)
         assert site.line.calls > calls
         await site.served.clock.advance(seconds=2 * links.timing.interval_s)
         assert not link.is_open

@@ -1,4 +1,4 @@
-"""All replicas of a controller get the keys that its master makes, and nobody else does."""
+"""All replicas of a controller get the keys that its leader makes, and nobody else does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.eventlog.port import Mastership
+from controller.eventlog.port import Leadership
 from controller.features import access, peers, policies
 from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD
 from controller.pki.key_store import KeyStore
@@ -43,9 +43,9 @@ async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
         yield made
 
 
-async def rotate(master: Controller) -> signing_key_pb2.RotateSigningKeyResponse:
+async def rotate(leader: Controller) -> signing_key_pb2.RotateSigningKeyResponse:
     request = signing_key_pb2.RotateSigningKeyRequest()
-    reply: signing_key_pb2.RotateSigningKeyResponse = await master.api.rotate_signing_key(
+    reply: signing_key_pb2.RotateSigningKeyResponse = await leader.api.rotate_signing_key(
         request, as_caller()
     )
     return reply
@@ -54,23 +54,23 @@ async def rotate(master: Controller) -> signing_key_pb2.RotateSigningKeyResponse
 async def test_a_standby_that_takes_over_at_once_has_the_new_key(
     replicas: list[Controller],
 ) -> None:
-    master, standby, _ = replicas
+    leader, standby, _ = replicas
     await standby.start(standby=True)
-    reply = await rotate(master)
+    reply = await rotate(leader)
 
-    await master.stop()
-    await until(lambda: standby.replica.is_master, "the fail-over")
+    await leader.stop()
+    await until(lambda: standby.replica.is_leader, "the fail-over")
 
     assert standby.replica.signer.key_id == reply.key_id != reply.old_key_id
     assert not standby.replica.signing_blocked
 
 
 async def test_a_replica_that_was_down_gets_all_that_it_missed(replicas: list[Controller]) -> None:
-    master, _, absent = replicas
-    await master.replica.keys.share(master.replica.journal(), {"kept": b"1", "removed": b"2"})
-    replies = [await rotate(master) for _ in range(3)]
-    await master.replica.keys.share(master.replica.journal(), {"removed": None})
-    await master.stop()
+    leader, _, absent = replicas
+    await leader.replica.keys.share(leader.replica.journal(), {"kept": b"1", "removed": b"2"})
+    replies = [await rotate(leader) for _ in range(3)]
+    await leader.replica.keys.share(leader.replica.journal(), {"removed": None})
+    await leader.stop()
 
     await absent.start()
 
@@ -79,45 +79,45 @@ async def test_a_replica_that_was_down_gets_all_that_it_missed(replicas: list[Co
 
 
 async def test_a_standby_stores_new_keys_within_seconds(replicas: list[Controller]) -> None:
-    master, standby, _ = replicas
+    leader, standby, _ = replicas
     await standby.start(standby=True)
-    await master.replica.keys.share(master.replica.journal(), {"entry": b"1"})
+    await leader.replica.keys.share(leader.replica.journal(), {"entry": b"1"})
     await standby.clock.advance(seconds=POLL_INTERVAL_S)
     await until(lambda: KeyStore(standby.directory).get("entry") == b"1", "the entry")
 
 
 async def test_rotations_at_the_same_time_follow_each_other(replicas: list[Controller]) -> None:
-    master = replicas[0]
-    first, second = await asyncio.gather(rotate(master), rotate(master))
+    leader = replicas[0]
+    first, second = await asyncio.gather(rotate(leader), rotate(leader))
     earlier, later = (first, second) if second.old_key_id == first.key_id else (second, first)
     assert later.old_key_id == earlier.key_id
-    assert master.replica.signer.key_id == later.key_id
+    assert leader.replica.signer.key_id == later.key_id
 
 
-async def test_a_master_puts_back_a_record_that_was_lost(replicas: list[Controller]) -> None:
-    master, _, absent = replicas
-    reply = await rotate(master)
-    await master.log.put_record(Mastership(master.replica.journal().fencing_token), RECORD, b"")
-    await master.stop()
-    await master.start()
-    await master.idle()
-    await master.stop()
+async def test_a_leader_puts_back_a_record_that_was_lost(replicas: list[Controller]) -> None:
+    leader, _, absent = replicas
+    reply = await rotate(leader)
+    await leader.log.put_record(Leadership(leader.replica.journal().fencing_token), RECORD, b"")
+    await leader.stop()
+    await leader.start()
+    await leader.idle()
+    await leader.stop()
 
     await absent.start()
 
     assert absent.replica.signer.key_id == reply.key_id
 
 
-async def test_a_replica_that_joins_needs_only_what_the_master_exports(
+async def test_a_replica_that_joins_needs_only_what_the_leader_exports(
     replicas: list[Controller],
 ) -> None:
-    master, joined, _ = replicas
+    leader, joined, _ = replicas
     joined.signer = Ed25519Signer.generate()
     KeyStore(joined.directory).install(
-        await master.replica.keys.export(master.replica.journal(), None)
+        await leader.replica.keys.export(leader.replica.journal(), None)
     )
-    reply = await rotate(master)
-    await master.stop()
+    reply = await rotate(leader)
+    await leader.stop()
 
     await joined.start()
 
@@ -125,10 +125,10 @@ async def test_a_replica_that_joins_needs_only_what_the_master_exports(
 
 
 async def test_no_private_key_is_in_the_store_in_clear(replicas: list[Controller]) -> None:
-    master = replicas[0]
-    await rotate(master)
-    key = master.replica.signer.current.pem.splitlines()[1]
-    stored = b"".join(path.read_bytes() for path in master.log_path.parent.glob("log.sqlite*"))
-    assert (await master.log.get_record(RECORD))[:32] in stored
+    leader = replicas[0]
+    await rotate(leader)
+    key = leader.replica.signer.current.pem.splitlines()[1]
+    stored = b"".join(path.read_bytes() for path in leader.log_path.parent.glob("log.sqlite*"))
+    assert (await leader.log.get_record(RECORD))[:32] in stored
     assert key not in stored
     assert b"PRIVATE KEY" not in stored

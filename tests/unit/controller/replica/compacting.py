@@ -83,10 +83,10 @@ class Compacting:
 
 
 @pytest.fixture
-async def master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compacting]:
+async def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compacting]:
     monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", 0.01)
     made = Compacting(tmp_path, "r1")
     await asyncio.wait_for(made.replica.replayed(), DEADLINE_S)
-    await until(lambda: made.replica.is_master, "mastership")
+    await until(lambda: made.replica.is_leader, "leadership")
     yield made
     await made.stop()

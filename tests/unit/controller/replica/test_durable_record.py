@@ -6,17 +6,17 @@ from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable
 from controller.replica.durable_record import DurableRecord
-from tests.unit.controller.replica.compacting import Compacting, master
+from tests.unit.controller.replica.compacting import Compacting, leader
 
-__all__ = ["master"]
+__all__ = ["leader"]
 
 
 async def test_a_record_is_not_written_again_while_the_store_is_known_to_have_it(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
-    record = DurableRecord(master.log, master.replica.journal(), "webhook/oncall")
+    record = DurableRecord(leader.log, leader.replica.journal(), "webhook/oncall")
     outcomes = [None, LogUnavailable("no answer"), None]
-    with patch.object(master.log, "put_record", side_effect=outcomes) as keep:
+    with patch.object(leader.log, "put_record", side_effect=outcomes) as keep:
         for content in (b"a", b"a", b"b", b"a", b"a"):
             await record.store(content)
     assert [call.args[2] for call in keep.call_args_list] == [b"a", b"b", b"a"]

@@ -18,7 +18,7 @@ from controller.eventlog.errors import (
     LogUnavailable,
     OutcomeUnknown,
 )
-from controller.eventlog.port import MAX_COMMIT_BYTES, MastershipLease
+from controller.eventlog.port import MAX_COMMIT_BYTES, LeadershipLease
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import (
     IDLE_ITERATIONS,
@@ -52,7 +52,7 @@ def policy_key(number: int) -> Key:
 class Bench:
     """A journal on a real log, and what it told."""
 
-    def __init__(self, log: GatedLog, lease: MastershipLease) -> None:
+    def __init__(self, log: GatedLog, lease: LeadershipLease) -> None:
         self.log = log
         self.lease = lease
         self.state = State(ME.controller, Ed25519Verifier(), ROOT_KEY)
@@ -69,7 +69,7 @@ class Bench:
     async def start(self) -> None:
         self.journal = Journal(
             self.log,
-            self.lease.mastership,
+            self.lease.leadership,
             await self.log.head(),
             self.state,
             ME,
@@ -184,7 +184,7 @@ async def test_other_tasks_run_while_a_large_commit_is_drafted(bench: Bench) -> 
     assert len(bench.log.appended) == 2
 
 
-async def test_nothing_is_written_if_the_mastership_ends_while_a_commit_is_drafted(
+async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_drafted(
     bench: Bench,
 ) -> None:
     drafted = asyncio.Event()
@@ -205,7 +205,7 @@ async def test_commit_names_replica_token_and_clock(bench: Bench) -> None:
     await bench.write(1)
     commit = event_pb2.Commit.FromString(bench.log.appended[0])
     assert commit.replica == "r1"
-    assert commit.fencing_token == bench.lease.mastership.token == bench.journal.fencing_token
+    assert commit.fencing_token == bench.lease.leadership.token == bench.journal.fencing_token
     assert commit.clock == bench.journal.clock.last > 0
 
 
@@ -303,7 +303,7 @@ async def test_unknown_outcome_is_told_as_such_and_ends_the_journal(
     assert len(stored) == (1 if stands is Stands.WRITTEN else 0)
 
 
-@pytest.mark.parametrize("error", [Fenced("newer master"), HeadMoved("moved"), LogRefused("no")])
+@pytest.mark.parametrize("error", [Fenced("newer leader"), HeadMoved("moved"), LogRefused("no")])
 async def test_append_that_was_surely_refused_is_no_unknown_outcome(
     bench: Bench, error: LogError
 ) -> None:
@@ -313,7 +313,7 @@ async def test_append_that_was_surely_refused_is_no_unknown_outcome(
     assert isinstance(await bench.journal.failed, JournalClosed)
 
 
-async def test_append_under_a_superseded_mastership_is_refused_by_the_log(bench: Bench) -> None:
+async def test_append_under_a_superseded_leadership_is_refused_by_the_log(bench: Bench) -> None:
     await bench.lease.release()
     successor = await bench.log.campaign("r2", 5)
     with pytest.raises(JournalClosed):

@@ -14,7 +14,7 @@ from controller.config.sections import (
 )
 from controller.errors.exceptions import JournalClosed, WriteOutcomeUnknown
 from controller.eventlog.errors import LogCorrupt, LogUnavailable, OutcomeUnknown
-from controller.eventlog.port import Head, MastershipLease
+from controller.eventlog.port import Head, LeadershipLease
 from controller.eventlog.witness import Witness, WitnessFile
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
@@ -35,9 +35,9 @@ class ObservedLog(GatedLog):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.leases: list[MastershipLease] = []
+        self.leases: list[LeadershipLease] = []
 
-    async def campaign(self, candidate: str, ttl_s: float) -> MastershipLease:
+    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
         lease = await super().campaign(candidate, ttl_s)
         self.leases.append(lease)
         return lease
@@ -67,10 +67,10 @@ class Running:
         await asyncio.wait_for(self.replica.replayed(), DEADLINE_S)
         return self
 
-    async def master(self) -> Running:
-        """Waits until it is master."""
+    async def leader(self) -> Running:
+        """Waits until it is leader."""
         await self.ready()
-        await until(lambda: self.replica.is_master, "mastership")
+        await until(lambda: self.replica.is_leader, "leadership")
         return self
 
     async def stop(self) -> None:
@@ -110,27 +110,27 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
         await running.stop()
 
 
-# Master and standby.
+# Leader and standby.
 
 
-async def test_alone_it_becomes_master_and_writes(make: Make) -> None:
-    one = await make("r1").master()
+async def test_alone_it_becomes_leader_and_writes(make: Make) -> None:
+    one = await make("r1").leader()
     assert await one.write("v1") == 1
     assert one.version() == "v1"
 
 
 async def test_standby_follows_and_refuses_to_write(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     two = await make("r2").ready()
     await one.write("v1")
     await until(lambda: two.version() == "v1", "the standby's following")
-    assert not two.replica.is_master
-    with pytest.raises(JournalClosed, match="r2 of edge-a1-control is not the master"):
+    assert not two.replica.is_leader
+    with pytest.raises(JournalClosed, match="r2 of edge-a1-control is not the leader"):
         two.replica.journal()
 
 
-async def test_standby_takes_over_and_goes_on_where_the_master_stopped(make: Make) -> None:
-    one = await make("r1").master()
+async def test_standby_takes_over_and_goes_on_where_the_leader_stopped(make: Make) -> None:
+    one = await make("r1").leader()
     two = await make("r2").ready()
     for number in range(5):
         await one.write(f"v{number}")
@@ -138,7 +138,7 @@ async def test_standby_takes_over_and_goes_on_where_the_master_stopped(make: Mak
     clock = one.replica.journal().clock.last
     await one.stop()
 
-    await two.master()
+    await two.leader()
 
     assert two.version() == "v4"
     assert two.replica.journal().fencing_token > token
@@ -147,21 +147,21 @@ async def test_standby_takes_over_and_goes_on_where_the_master_stopped(make: Mak
 
 
 async def test_restarted_replica_knows_what_it_wrote(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     await one.write("v1")
     table = dict(one.replica.state.table.items())
     await one.stop()
-    again = await make("r1").master()
+    again = await make("r1").leader()
     assert dict(again.replica.state.table.items()) == table
     assert again.replica.incarnation == 1
     assert await again.write("v2") == 2
 
 
-async def test_lost_lease_ends_the_mastership_and_a_new_election_begins(make: Make) -> None:
-    one = await make("r1").master()
+async def test_lost_lease_ends_the_leadership_and_a_new_election_begins(make: Make) -> None:
+    one = await make("r1").leader()
     journal = one.replica.journal()
     await one.log.leases[0].release()
-    await until(lambda: len(one.log.leases) == 2 and one.replica.is_master, "the next mastership")
+    await until(lambda: len(one.log.leases) == 2 and one.replica.is_leader, "the next leadership")
     with pytest.raises(JournalClosed):
         await journal.submit(lambda p: None)
     assert one.replica.journal() is not journal
@@ -169,7 +169,7 @@ async def test_lost_lease_ends_the_mastership_and_a_new_election_begins(make: Ma
 
 
 async def test_write_under_way_when_the_lease_is_lost_is_told_as_unknown(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     one.log.gate.clear()
     writing = asyncio.ensure_future(one.write("v1"))
     await asyncio.wait_for(one.log.waiting.wait(), DEADLINE_S)
@@ -181,61 +181,61 @@ async def test_write_under_way_when_the_lease_is_lost_is_told_as_unknown(make: M
 async def test_commit_of_unknown_outcome_that_stands_is_in_effect_once_it_is_read_back(
     make: Make,
 ) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await one.write("v1")
-    await until(lambda: len(one.log.leases) == 2 and one.replica.is_master, "the next mastership")
+    await until(lambda: len(one.log.leases) == 2 and one.replica.is_leader, "the next leadership")
     assert one.version() == "v1"
     assert await one.write("v2") == 2
 
 
 async def test_commit_of_unknown_outcome_that_does_not_stand_leaves_no_trace(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await one.write("v1")
-    await until(lambda: len(one.log.leases) == 2 and one.replica.is_master, "the next mastership")
+    await until(lambda: len(one.log.leases) == 2 and one.replica.is_leader, "the next leadership")
     assert one.version() is None
     assert await one.write("v2") == 1
 
 
 async def test_stopped_standby_leaves_no_campaign_behind(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     two = await make("r2").ready()
     assert two.life is not None
     two.life.cancel()
     await asyncio.gather(two.life, return_exceptions=True)
     await one.stop()
     assert two.log.leases == []
-    assert await two.log.current_master() is None
+    assert await two.log.current_leader() is None
 
 
 async def test_log_that_contradicts_itself_ends_the_standby(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     two = make("r2")
     life = two.start()
     await two.ready()
     journal = one.replica.journal()
     await one.log.append(
-        one.log.leases[0].mastership, journal.head, event_pb2.Commit(offset=0).SerializeToString()
+        one.log.leases[0].leadership, journal.head, event_pb2.Commit(offset=0).SerializeToString()
     )
     await one.log.append(
-        one.log.leases[0].mastership, await one.log.head(), b"\xff no commit at all"
+        one.log.leases[0].leadership, await one.log.head(), b"\xff no commit at all"
     )
     with pytest.raises(Exception, match="parsing"):
         await asyncio.wait_for(life, DEADLINE_S)
-    assert not two.replica.is_master
+    assert not two.replica.is_leader
 
 
 # Duties.
 
 
-async def test_master_task_runs_while_the_replica_is_master(make: Make) -> None:
+async def test_leader_task_runs_while_the_replica_is_leader(make: Make) -> None:
     begun: list[Journal] = []
     ended: list[Journal] = []
 
-    async def master_task(journal: Journal) -> None:
+    async def leader_task(journal: Journal) -> None:
         begun.append(journal)
         try:
             await asyncio.Event().wait()
@@ -243,55 +243,55 @@ async def test_master_task_runs_while_the_replica_is_master(make: Make) -> None:
             ended.append(journal)
 
     one = make("r1")
-    one.replica.run_on_master(master_task)
-    await one.master()
-    await until(lambda: len(begun) == 1, "the master task")
+    one.replica.run_on_leader(leader_task)
+    await one.leader()
+    await until(lambda: len(begun) == 1, "the leader task")
     first = one.replica.journal()
     await one.log.leases[0].release()
-    await until(lambda: len(begun) == 2, "the master task of the next mastership")
+    await until(lambda: len(begun) == 2, "the leader task of the next leadership")
     assert (begun[0], ended) == (first, [first])
     await one.stop()
     assert ended == begun
 
 
-def test_master_task_is_registered_once(tmp_path: Path) -> None:
-    async def master_task(journal: Journal) -> None: ...
+def test_leader_task_is_registered_once(tmp_path: Path) -> None:
+    async def leader_task(journal: Journal) -> None: ...
 
     async def register() -> None:
         replica = Running(tmp_path, "r1").replica
-        replica.run_on_master(master_task)
+        replica.run_on_leader(leader_task)
         with pytest.raises(ValueError, match="registered already"):
-            replica.run_on_master(master_task)
+            replica.run_on_leader(leader_task)
 
     asyncio.run(register())
 
 
-async def test_fault_of_a_master_task_ends_the_replica_and_frees_the_mastership(make: Make) -> None:
-    async def master_task(journal: Journal) -> None:
+async def test_fault_of_a_leader_task_ends_the_replica_and_frees_the_leadership(make: Make) -> None:
+    async def leader_task(journal: Journal) -> None:
         raise ZeroDivisionError("a bug")
 
     one = make("r1")
-    one.replica.run_on_master(master_task)
+    one.replica.run_on_leader(leader_task)
     with pytest.raises(ZeroDivisionError):
         await asyncio.wait_for(one.start(), DEADLINE_S)
-    assert not one.replica.is_master
-    assert await one.log.current_master() is None
+    assert not one.replica.is_leader
+    assert await one.log.current_leader() is None
 
 
-async def test_master_task_that_ends_by_itself_is_a_fault(make: Make) -> None:
-    async def master_task(journal: Journal) -> None:
+async def test_leader_task_that_ends_by_itself_is_a_fault(make: Make) -> None:
+    async def leader_task(journal: Journal) -> None:
         return
 
     one = make("r1")
-    one.replica.run_on_master(master_task)
+    one.replica.run_on_leader(leader_task)
     with pytest.raises(RuntimeError, match="exited unexpectedly"):
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
 
-async def test_master_task_that_fails_with_its_journal_does_not_end_the_replica(make: Make) -> None:
+async def test_leader_task_that_fails_with_its_journal_does_not_end_the_replica(make: Make) -> None:
     runs: list[int] = []
 
-    async def master_task(journal: Journal) -> None:
+    async def leader_task(journal: Journal) -> None:
         runs.append(journal.fencing_token)
         if len(runs) == 1:
             await journal.submit(
@@ -303,9 +303,9 @@ async def test_master_task_that_fails_with_its_journal_does_not_end_the_replica(
 
     one = make("r1")
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
-    one.replica.run_on_master(master_task)
+    one.replica.run_on_leader(leader_task)
     life = one.start()
-    await until(lambda: len(runs) == 2, "the master task of the next mastership")
+    await until(lambda: len(runs) == 2, "the leader task of the next leadership")
     assert not life.done()
 
 
@@ -315,7 +315,7 @@ async def test_master_task_that_fails_with_its_journal_does_not_end_the_replica(
 async def test_log_that_was_set_back_begins_a_new_incarnation_which_is_kept(
     make: Make, tmp_path: Path
 ) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     await one.write("v1")
     seen = await one.log.head()
     ahead = Head(seen.next_offset + 5, bytes(32), seen.nonce)
@@ -323,7 +323,7 @@ async def test_log_that_was_set_back_begins_a_new_incarnation_which_is_kept(
     await one.stop()
     WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, ahead))
 
-    again = await make("r1").master()
+    again = await make("r1").leader()
     assert again.replica.incarnation == 2
     assert await again.write("v2") == 1
     origins = {s.origin.incarnation for s in again.replica.state.streams}
@@ -332,15 +332,15 @@ async def test_log_that_was_set_back_begins_a_new_incarnation_which_is_kept(
     await again.stop()
     WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, current))
 
-    third = await make("r1").master()
+    third = await make("r1").leader()
     assert third.replica.incarnation == 2
     assert await third.write("v3") == 2
 
 
-async def test_standby_takes_up_the_incarnation_that_the_master_began(
+async def test_standby_takes_up_the_incarnation_that_the_leader_began(
     make: Make, tmp_path: Path
 ) -> None:
-    before = await make("r0").master()
+    before = await make("r0").leader()
     await before.write("v1")
     seen = await before.log.head()
     identity = before.log.identity
@@ -348,13 +348,13 @@ async def test_standby_takes_up_the_incarnation_that_the_master_began(
     WitnessFile(tmp_path / "r1" / "witness.json").store(
         Witness(identity, Head(seen.next_offset + 5, bytes(32), seen.nonce))
     )
-    one = await make("r1").master()
+    one = await make("r1").leader()
     two = await make("r2").ready()
     assert (one.replica.incarnation, two.replica.incarnation) == (2, 1)
     await one.write("v2")
     await one.stop()
 
-    await two.master()
+    await two.leader()
 
     assert two.replica.incarnation == 2
     assert await two.write("v3") == 2
@@ -364,7 +364,7 @@ async def test_standby_takes_up_the_incarnation_that_the_master_began(
 
 
 async def test_commits_are_read_alike_from_memory_and_from_the_log(make: Make) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     for number in range(6):
         await one.write(f"v{number}")
     offsets = [c.offset for c in await one.replica.read_commits(2, 1 << 20)]
@@ -377,7 +377,7 @@ async def test_commits_are_read_alike_from_memory_and_from_the_log(make: Make) -
 
 
 async def test_witness_of_the_log_is_kept_while_it_grows(make: Make, tmp_path: Path) -> None:
-    one = await make("r1").master()
+    one = await make("r1").leader()
     await one.write("v1")
     file = WitnessFile(tmp_path / "r1" / "witness.json")
     head = await one.log.head()
@@ -403,7 +403,7 @@ async def test_log_that_is_away_at_the_election_is_asked_again(
         return await real()
 
     monkeypatch.setattr(one.log, "head", head)
-    await one.master()
+    await one.leader()
     assert answers == []
 
 

@@ -32,12 +32,12 @@ from tests.unit.controller.replica.archive_steps import (
 from tests.unit.controller.replica.compacting import (
     SEGMENT_BYTES,
     Compacting,
-    master,
+    leader,
     small_segments,
 )
 from tools.lab.waiting import DEADLINE_S, until
 
-__all__ = ["few_at_once", "master", "small_segments"]
+__all__ = ["few_at_once", "leader", "small_segments"]
 
 
 async def in_this_process(_: str, stdin: bytes) -> bytes:
@@ -56,32 +56,32 @@ async def look(retained: Retention, days: int) -> None:
         await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
 
 
-async def test_replaced_reports_leave_the_archive(master: Compacting) -> None:
-    before = await archived(master, 150)
+async def test_replaced_reports_leave_the_archive(leader: Compacting) -> None:
+    before = await archived(leader, 150)
     assert len(before) >= 3
-    held = master.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
-    files = [master.log.directory.file_of(segment) for segment in before]
+    held = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
+    files = [leader.log.directory.file_of(segment) for segment in before]
     size = sum(file.stat().st_size for file in files)
 
-    assert not await kept(master).shorten_next(wall_clock_ms())
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert not await kept(leader).shorten_next(wall_clock_ms())
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
 
-    [shortened] = [each for each in master.log.segments if each.level]
+    [shortened] = [each for each in leader.log.segments if each.level]
     assert (shortened.first, shortened.end) == (before[0].first, before[2].end)
     assert not any(file.exists() for file in files[:3])
-    assert sum(master.log.directory.size_of([each]) for each in master.log.segments) < size
-    assert await master.all_offsets() == list(range(master.replica.state.next_offset))
-    assert master.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
+    assert sum(leader.log.directory.size_of([each]) for each in leader.log.segments) < size
+    assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
+    assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
 
 async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    await archived(master, 150)
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
-    state = master.replica.state
+    await archived(leader, 150)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    state = leader.replica.state
     before = {key: [w.raw for w in held] for key, held in state.table.items()}
-    await master.stop()
+    await leader.stop()
     for file in (tmp_path / "r1").glob("store.sqlite*"):
         file.unlink()
     again = Compacting(tmp_path, "r1")
@@ -104,18 +104,18 @@ def on_hold(at: Compacting, domain: str) -> Retention:
     ("domain", "removes"), [("zone", False), ("region", False), ("other", True)]
 )
 async def test_a_hold_keeps_everything_of_its_domain_and_of_those_below(
-    master: Compacting, domain: str, removes: bool
+    leader: Compacting, domain: str, removes: bool
 ) -> None:
-    before = await archived(master, 150)
-    assert await on_hold(master, domain).shorten_next(wall_clock_ms() + 500 * DAY_MS) == removes
-    assert master.log.directory.file_of(before[0]).exists() != removes
+    before = await archived(leader, 150)
+    assert await on_hold(leader, domain).shorten_next(wall_clock_ms() + 500 * DAY_MS) == removes
+    assert leader.log.directory.file_of(before[0]).exists() != removes
 
 
 async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_and_again(
-    master: Compacting, caplog: pytest.LogCaptureFixture
+    leader: Compacting, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await archived(master, 150)
-    retained = on_hold(master, "zone-typo")
+    await archived(leader, 150)
+    retained = on_hold(leader, "zone-typo")
     assert not await retained.shorten_next(wall_clock_ms() + 500 * DAY_MS)
     for _ in range(2):
         await retained.run_once(wall_clock_ms(), 0)
@@ -123,48 +123,48 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
 
 
 async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
-    before = await archived(master, 150)
-    directory = master.log.directory
+    before = await archived(leader, 150)
+    directory = leader.log.directory
     run_job(Job(str(directory.path), [file_name(before[0])], [], {}))
-    await look(on_hold(master, "other"), 500)
-    assert master.log.segments[0].level
+    await look(on_hold(leader, "other"), 500)
+    assert leader.log.segments[0].level
     assert directory.file_of(before[0]).exists()
 
 
 async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
-    first, *_ = await archived(master, 150)
-    log = master.log
+    first, *_ = await archived(leader, 150)
+    log = leader.log
     offset = first.first + 3
     seen = Witness(log.identity, Head(offset, await log.hash_before(offset), first.nonce))
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
     with pytest.raises(HashUnknown):
         await log.hash_before(offset)
     assert await check_continuity(seen, log) is Continuity.SAME
 
 
-async def test_a_damaged_shortened_segment_is_named(master: Compacting) -> None:
-    await archived(master, 150)
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
-    [shortened] = [each for each in master.log.segments if each.level]
-    path = master.log.directory.file_of(shortened)
+async def test_a_damaged_shortened_segment_is_named(leader: Compacting) -> None:
+    await archived(leader, 150)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    [shortened] = [each for each in leader.log.segments if each.level]
+    path = leader.log.directory.file_of(shortened)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
     with pytest.raises(LogCorrupt, match="copy it from another replica"):
-        await master.log.read(shortened.first, 1)
+        await leader.log.read(shortened.first, 1)
 
 
-async def test_what_a_crash_left_behind_is_deleted(master: Compacting, tmp_path: Path) -> None:
-    before = await archived(master, 150)
-    file = master.log.directory.file_of(before[0])
+async def test_what_a_crash_left_behind_is_deleted(leader: Compacting, tmp_path: Path) -> None:
+    before = await archived(leader, 150)
+    file = leader.log.directory.file_of(before[0])
     copy = file.read_bytes()
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
     file.write_bytes(copy)
-    assert await master.log.drop_replaced() == 1
+    assert await leader.log.drop_replaced() == 1
     assert not file.exists()
 
 
@@ -173,17 +173,17 @@ async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compac
     await at.stop()
     again = Compacting(directory, "r1", limit_bytes)
     await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
-    await until(lambda: again.replica.is_master, "mastership")
+    await until(lambda: again.replica.is_leader, "leadership")
     return again
 
 
 async def test_near_its_limit_a_log_keeps_less_history_than_configured(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    await archived(master, 150)
-    used = await master.log.storage()
+    await archived(leader, 150)
+    used = await leader.log.storage()
     used_bytes = used.archive_bytes + used.store.file_bytes - used.store.free_bytes
-    tight = await restarted(master, tmp_path, int(used_bytes / 0.9))
+    tight = await restarted(leader, tmp_path, int(used_bytes / 0.9))
     try:
         before = (await tight.log.storage()).used_share
         assert before > retention.DISK_PRESSURE_SHARE
@@ -195,10 +195,10 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
 
 
 async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    await archived(master, 60)
-    full = await restarted(master, tmp_path, 1024)
+    await archived(leader, 60)
+    full = await restarted(leader, tmp_path, 1024)
     try:
         await full.log.storage()
         with pytest.raises(LogUnavailable, match=r"history\.max_gib"):
@@ -207,10 +207,10 @@ async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
         await full.stop()
 
 
-async def test_without_a_copy_nothing_is_removed(master: Compacting, tmp_path: Path) -> None:
-    await archived(master, 150)
+async def test_without_a_copy_nothing_is_removed(leader: Compacting, tmp_path: Path) -> None:
+    await archived(leader, 150)
     place = tmp_path / "copies"
-    retained = kept(master, HistorySection(copies=str(place)))
+    retained = kept(leader, HistorySection(copies=str(place)))
     place.rmdir()
     place.write_text("not a directory")
     with pytest.raises(LogUnavailable, match="was not copied"):
@@ -218,28 +218,28 @@ async def test_without_a_copy_nothing_is_removed(master: Compacting, tmp_path: P
 
 
 def test_a_place_that_cannot_be_used_is_a_mistake_in_the_configuration(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
     with pytest.raises(ConfigError, match=r"history\.copies"):
-        kept(master, HistorySection(copies="gopher://archive"))
+        kept(leader, HistorySection(copies="gopher://archive"))
 
 
 async def test_what_was_archived_since_the_last_copy_is_copied_before_it_is_shortened(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    retained = kept(master, HistorySection(copies=str(tmp_path / "copies")))
+    retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
     await retained.copy_all()
-    first, *_ = await archived(master, 150)
+    first, *_ = await archived(leader, 150)
     assert await retained.shorten_next(wall_clock_ms() + 31 * DAY_MS)
     assert (tmp_path / "copies" / file_name(first)).exists()
 
 
 async def test_a_damaged_segment_is_copied_when_it_is_repaired(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    first, *_ = await archived(master, 150)
-    retained = kept(master, HistorySection(copies=str(tmp_path / "copies")))
-    file = master.log.directory.file_of(first)
+    first, *_ = await archived(leader, 150)
+    retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
+    file = leader.log.directory.file_of(first)
     intact = file.read_bytes()
     file.write_bytes(intact[:-1])
     with pytest.raises(LogCorrupt, match=file.name):
@@ -250,10 +250,10 @@ async def test_a_damaged_segment_is_copied_when_it_is_repaired(
 
 
 async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
-    await archived(master, 150)
-    log = master.log
+    await archived(leader, 150)
+    log = leader.log
     for count in (1, 1, 2):
         names = [file_name(each) for each in log.segments[:count]]
         run_job(Job(str(log.directory.path), names, [], {}))
@@ -262,10 +262,10 @@ async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
 
 
 async def test_an_archive_that_cannot_get_smaller_is_not_rewritten_again_and_again(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    await archived(master, 60)
-    full = await restarted(master, tmp_path, 1024)
+    await archived(leader, 60)
+    full = await restarted(leader, tmp_path, 1024)
     try:
         retained = kept(full)
         await retained.make_room(wall_clock_ms())
@@ -277,10 +277,10 @@ async def test_an_archive_that_cannot_get_smaller_is_not_rewritten_again_and_aga
 
 
 async def test_a_full_log_on_hold_keeps_its_complete_segments(
-    master: Compacting, tmp_path: Path
+    leader: Compacting, tmp_path: Path
 ) -> None:
-    before = await archived(master, 60)
-    full = await restarted(master, tmp_path, 1024)
+    before = await archived(leader, 60)
+    full = await restarted(leader, tmp_path, 1024)
     try:
         await kept(full, HistorySection(hold=True)).make_room(wall_clock_ms())
         assert full.log.only_archived() == before
@@ -289,87 +289,87 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(
 
 
 async def test_history_of_state_is_removed_although_its_segments_were_shortened_for_reports(
-    master: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a large log, what is left of a segment is too much to be joined with the next one.
     monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)
-        await master.replica.journal().submit(
+        await leader.replica.journal().submit(
             lambda p, spec=spec: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="u")  # type: ignore[misc]
         )
-    await archived(master, 0)
+    await archived(leader, 0)
     sizes = []
     for days in (31, 401):
-        while await kept(master).shorten_next(wall_clock_ms() + days * DAY_MS):
+        while await kept(leader).shorten_next(wall_clock_ms() + days * DAY_MS):
             pass
-        sizes.append((await master.log.storage()).archived_commit_bytes)
+        sizes.append((await leader.log.storage()).archived_commit_bytes)
     assert sizes[1] < sizes[0] - 2 * SEGMENT_BYTES
 
 
 async def test_the_disk_usage_is_known_after_another_replica_has_shortened_the_archive(
-    master: Compacting,
+    leader: Compacting,
 ) -> None:
-    await archived(master, 150)
-    other = ArchivedLog(master.stored_log, master.log.directory)
-    await other.open(master.replica.log_nonce)
-    assert await kept(master).shorten_next(wall_clock_ms() + 31 * DAY_MS)
-    assert await other.storage() == await master.log.storage()
+    await archived(leader, 150)
+    other = ArchivedLog(leader.stored_log, leader.log.directory)
+    await other.open(leader.replica.log_nonce)
+    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await other.storage() == await leader.log.storage()
 
 
-async def test_replicas_that_share_an_archive_shorten_it_one_at_a_time(master: Compacting) -> None:
-    await archived(master, 60)
-    other = master.log.directory.lock()
+async def test_replicas_that_share_an_archive_shorten_it_one_at_a_time(leader: Compacting) -> None:
+    await archived(leader, 60)
+    other = leader.log.directory.lock()
     assert other is not None
     with other:
-        await look(kept(master), 31)
-        assert not master.log.segments[0].level
-    await look(kept(master), 31)
-    assert master.log.segments[0].level
+        await look(kept(leader), 31)
+        assert not leader.log.segments[0].level
+    await look(kept(leader), 31)
+    assert leader.log.segments[0].level
 
 
-async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(master: Compacting) -> None:
-    before = await archived(master, 150)
-    retained = kept(master)
+async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Compacting) -> None:
+    before = await archived(leader, 150)
+    retained = kept(leader)
     for day in range(8):
         await retained.run_once(wall_clock_ms() + (3650 + day) * DAY_MS, day * DAY_MS)
-    assert master.log.only_archived() == before
+    assert leader.log.only_archived() == before
 
 
 @pytest.mark.parametrize("days", [31, 500])
 async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
-    master: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
     monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
-    before = await archived(master, 150)
-    held = on_hold(master, "zone")
+    before = await archived(leader, 150)
+    held = on_hold(leader, "zone")
     # Segments are only shortened if some domain is not on hold.
-    streams = master.replica.state.streams
+    streams = leader.replica.state.streams
     stream = next(iter(streams))
     with monkeypatch.context() as patch:
         patch.setitem(streams, stream._replace(domain="other"), streams[stream])
         await look(held, days)
-    assert master.log.segments[0].level >= retention.EARLY_LEVELS
-    assert master.log.segments[0].commit_bytes > before[0].commit_bytes / 2
+    assert leader.log.segments[0].level >= retention.EARLY_LEVELS
+    assert leader.log.segments[0].commit_bytes > before[0].commit_bytes / 2
 
-    lifted = kept(master)
-    with master.log.directory.lock() or nullcontext():
+    lifted = kept(leader)
+    with leader.log.directory.lock() or nullcontext():
         await look(lifted, 0)  # Only starts its clock.
     await lifted.run_once(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
-    freed = list(master.log.segments)
+    freed = list(leader.log.segments)
     assert (
         sum(each.commit_bytes for each in freed if each.end <= before[2].end)
         < sum(each.commit_bytes for each in before[:3]) / 2
     )
-    await look(kept(master), days)
-    assert master.log.segments == freed
+    await look(kept(leader), days)
+    assert leader.log.segments == freed
 
 
 async def test_the_draft_of_a_killed_writer_is_counted_and_later_deleted(
-    master: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, *_ = await archived(master, 60)
-    directory, used_bytes = master.log.directory, (await master.log.storage()).archive_bytes
+    first, *_ = await archived(leader, 60)
+    directory, used_bytes = leader.log.directory, (await leader.log.storage()).archive_bytes
     files = set(directory.path.iterdir())
     with monkeypatch.context() as killed:
         for step in ("replace", "unlink"):
@@ -377,9 +377,9 @@ async def test_the_draft_of_a_killed_writer_is_counted_and_later_deleted(
         directory.add(directory.read_file(first))
     [draft] = set(directory.path.iterdir()) - files
 
-    await look(kept(master), 0)
-    assert (await master.log.storage()).archive_bytes == used_bytes + draft.stat().st_size
+    await look(kept(leader), 0)
+    assert (await leader.log.storage()).archive_bytes == used_bytes + draft.stat().st_size
     os.utime(draft, (0, 0))
-    await look(kept(master), 0)
+    await look(kept(leader), 0)
     assert not draft.exists()
-    assert (await master.log.storage()).archive_bytes == used_bytes
+    assert (await leader.log.storage()).archive_bytes == used_bytes

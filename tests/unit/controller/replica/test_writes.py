@@ -97,10 +97,10 @@ class Bench:
         lease = await self.log.campaign("r1", 5)
         head = await self.log.head()
         for commit in self.region.commits:
-            head = await self.log.append(lease.mastership, head, commit.SerializeToString())
+            head = await self.log.append(lease.leadership, head, commit.SerializeToString())
         self.journal = Journal(
             self.log,
-            lease.mastership,
+            lease.leadership,
             head,
             self.state,
             self.region.identity,
@@ -403,7 +403,7 @@ async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(ben
     assert bench.state.authority.records["edge-a1"].autonomy.can_deploy_versions
     with pytest.raises(AuthorityError) as refused:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
-    assert refused.value.metadata["master"] == "edge-a1-control"
+    assert refused.value.metadata["master_of_record"] == "edge-a1-control"
     with pytest.raises(OutOfReach):
         await bench.writer.execute(bench.call(domain="region-b"))
     assert bench.versions("edge-a1") == []
@@ -469,7 +469,7 @@ async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_auton
     assert len(bench.link.sent) == 1
     with pytest.raises(AuthorityError, match="cannot be reached") as refused:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
-    assert refused.value.metadata["master"] == "edge-a1-control"
+    assert refused.value.metadata["master_of_record"] == "edge-a1-control"
 
 
 async def test_try_that_did_not_arrive_says_nothing_of_an_earlier_one(bench: Bench) -> None:

@@ -99,25 +99,25 @@ async def test_a_child_of_another_version_is_told_which_are_spoken(childless: Tr
     assert await child.ended()
 
 
-async def test_a_standby_says_that_it_is_not_the_master(childless: Tree) -> None:
+async def test_a_standby_says_that_it_is_not_the_leader(childless: Tree) -> None:
     top = childless["global"]
     with patch.object(top.replica, "journal", side_effect=JournalClosed("a standby")):
         child = PlayedChild(top, "zone-control", "zone")
-        assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_NOT_MASTER
+        assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_NOT_LEADER
         assert await child.ended()
 
 
-async def test_a_lost_mastership_ends_sessions_and_the_child_comes_back(childless: Tree) -> None:
+async def test_a_lost_leadership_ends_sessions_and_the_child_comes_back(childless: Tree) -> None:
     top, zone = childless["global"], childless["zone"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
     await top.log.leases[-1].release()
     goodbye = await child.receive("goodbye")
-    assert goodbye.reason == sync_pb2.GOODBYE_REASON_NOT_MASTER
+    assert goodbye.reason == sync_pb2.GOODBYE_REASON_NOT_LEADER
     await zone.start()
-    await until(zone.session_up, "a session with the next mastership")
+    await until(zone.session_up, "a session with the next leadership")
     await zone.create_policy("zone", "afterwards")
-    await until(lambda: top.knows("zone", "afterwards"), "a write after the change of master")
+    await until(lambda: top.knows("zone", "afterwards"), "a write after the change of leader")
 
 
 async def test_a_newer_session_of_a_child_ends_the_earlier_one(childless: Tree) -> None:

@@ -67,7 +67,7 @@ class Told:
         self.look(**options)
 
     def restart(self) -> None:
-        """The next master has the stored record only."""
+        """The next leader has the stored record only."""
         stored = self.announced.record().SerializeToString()
         self.announced = Announcements(receivers_pb2.WebhookRecord.FromString(stored), DELAY_S)
 
@@ -118,7 +118,7 @@ def test_a_restart_repeats_nothing_and_misses_no_end() -> None:
     assert messages.sent() == []
     messages.put(2)
     messages.restart()
-    # The queue of the new master is not filled yet: nothing has ended.
+    # The queue of the new leader is not filled yet: nothing has ended.
     messages.settle(complete=False)
     assert messages.sent() == []
     messages.settle()

@@ -50,5 +50,5 @@ async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
 async def append(log: Log, *commits: bytes) -> None:
     lease = await log.campaign("r1", 1.0)
     for commit in commits:
-        await log.append(lease.mastership, await log.head(), commit)
+        await log.append(lease.leadership, await log.head(), commit)
     await lease.release()

@@ -19,10 +19,10 @@ from controller.scheduling.tasks import cancel_and_wait
 from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore
 from tests.clock import Clock
-from tests.unit.controller.replica.compacting import Compacting, master
+from tests.unit.controller.replica.compacting import Compacting, leader
 from tools.lab.waiting import until
 
-__all__ = ["master"]
+__all__ = ["leader"]
 
 
 @pytest.fixture
@@ -72,43 +72,43 @@ async def attempt(
     return scheduled.status.problem
 
 
-async def test_only_its_owner_can_read_a_backup(master: Compacting, directory: Path) -> None:
-    assert not await attempt(master, directory)
+async def test_only_its_owner_can_read_a_backup(leader: Compacting, directory: Path) -> None:
+    assert not await attempt(leader, directory)
     [file] = backups(directory)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
 async def test_a_backup_from_a_clock_that_was_ahead_does_not_displace_new_ones(
-    master: Compacting, directory: Path
+    leader: Compacting, directory: Path
 ) -> None:
     misdated = earlier(directory, 2999)
-    assert not await attempt(master, directory)
+    assert not await attempt(leader, directory)
     [file] = backups(directory)
     assert file != misdated
 
 
 async def test_to_keep_fewer_backups_makes_room_for_the_next_one(
-    master: Compacting, directory: Path, monkeypatch: pytest.MonkeyPatch
+    leader: Compacting, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(schedule, "RESERVED_BYTES", 1 << 62)
     *_, newest = (earlier(directory, year) for year in (1991, 1992, 1993))
-    assert "lower backup.kept" in await attempt(master, directory)
+    assert "lower backup.kept" in await attempt(leader, directory)
     assert backups(directory) == [newest]
 
 
 async def test_no_failure_of_a_backup_ends_the_controller(
-    master: Compacting, directory: Path
+    leader: Compacting, directory: Path
 ) -> None:
     def fail() -> BackupMaker:
         raise ValueError("unforeseen")
 
-    assert "unforeseen" in await attempt(master, directory, fail)
+    assert "unforeseen" in await attempt(leader, directory, fail)
 
 
 async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
-    master: Compacting, directory: Path, clock: Clock
+    leader: Compacting, directory: Path, clock: Clock
 ) -> None:
-    replica = master.replica
+    replica = leader.replica
     settings = BackupSection(str(directory), encrypt_to=new_key()[1])
     replica.config = replace(replica.config, backup=settings)
     stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)

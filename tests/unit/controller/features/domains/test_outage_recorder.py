@@ -1,4 +1,4 @@
-"""The time without a master is recorded by the next one, and is unknown in reports."""
+"""The time without a leader is recorded by the next one, and is unknown in reports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from controller.eventlog.port import Mastership
+from controller.eventlog.port import Leadership
 from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -32,11 +32,11 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def begin_after(root: Controller, outage_ms: int) -> None:
-    """A mastership begins so long after the last sign of life."""
+    """A leadership begins so long after the last sign of life."""
     log, journal = root.replica.log, root.replica.journal()
     now_ms = wall_clock_ms()
     last_ms = now_ms - outage_ms
-    await log.put_record(Mastership(journal.fencing_token), "sign-of-life", b"%d" % last_ms)
+    await log.put_record(Leadership(journal.fencing_token), "sign-of-life", b"%d" % last_ms)
     # The recorder's clock stands still, so that a pause of this process does not add to the outage.
     with patch("controller.features.domains.outage_recorder.wall_clock_ms", return_value=now_ms):
         task = asyncio.create_task(OutageRecorder(root.replica).run(journal))
@@ -45,7 +45,7 @@ async def begin_after(root: Controller, outage_ms: int) -> None:
         await cancel_and_wait(task)
 
 
-async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Controller) -> None:
+async def test_an_outage_is_recorded_and_a_change_of_leaders_is_not(root: Controller) -> None:
     await begin_after(root, MIN_OUTAGE_MS - 1_000)
     assert KEY.read(root.replica.state) is None
     await begin_after(root, 2 * MIN_OUTAGE_MS)

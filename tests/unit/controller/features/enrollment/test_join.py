@@ -136,7 +136,7 @@ async def test_of_many_that_come_with_one_token_at_once_one_is_let_in(zone: Enro
     assert len(zone.audited("certificate.enrolled")) == 1
 
 
-async def test_the_log_knows_what_was_used_up_when_another_master_reads_it(tmp_path: Path) -> None:
+async def test_the_log_knows_what_was_used_up_when_another_leader_reads_it(tmp_path: Path) -> None:
     federation, key = laid_out(tmp_path / "federation"), new_tls_key()
     async with enrolling(federation) as first:
         used, left = await first.token(), await first.token()

@@ -38,8 +38,8 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     async with root_served(tmp_path) as served:
         await submit(served, lambda p: create(p, "n1"))
         await submit(served, lambda p: move(p, "n1", Trigger.BEGIN_DECOMMISSION))
-        master_task = DecommissionReconciler(served.replica)
-        task = asyncio.create_task(master_task.run(served.replica.journal()))
+        leader_task = DecommissionReconciler(served.replica)
+        task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served
         assert not task.done()
         task.cancel()

@@ -32,8 +32,8 @@ LATE = timedelta(hours=1)
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with the reconciler under test."""
     async with root_served(tmp_path) as served:
-        master_task = QuarantineReconciler(served.replica)
-        task = asyncio.create_task(master_task.run(served.replica.journal()))
+        leader_task = QuarantineReconciler(served.replica)
+        task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served
         assert not task.done()
         task.cancel()

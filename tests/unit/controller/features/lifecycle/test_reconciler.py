@@ -48,10 +48,10 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @contextlib.asynccontextmanager
 async def moving(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
-    """The reconciler, run under the present mastership."""
+    """The reconciler, run under the present leadership."""
     controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
-    master_task = LifecycleReconciler(controller.replica)
-    task = asyncio.create_task(master_task.run(controller.replica.journal()))
+    leader_task = LifecycleReconciler(controller.replica)
+    task = asyncio.create_task(leader_task.run(controller.replica.journal()))
     try:
         yield
         assert not task.done()
@@ -155,7 +155,7 @@ async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
     assert went(controller) == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
 
 
-async def test_the_next_master_finds_what_this_one_left(controller: Controller) -> None:
+async def test_the_next_leader_finds_what_this_one_left(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     async with moving(controller, PATIENT):
         await until(lambda: stage(controller) is Stage.ACTIVE)
@@ -166,7 +166,7 @@ async def test_the_next_master_finds_what_this_one_left(controller: Controller) 
         await until(lambda: stage(controller) is Stage.DEGRADED)
 
 
-async def test_a_superseded_master_moves_nothing(controller: Controller) -> None:
+async def test_a_superseded_leader_moves_nothing(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     journal = controller.replica.journal()
     await journal.close()

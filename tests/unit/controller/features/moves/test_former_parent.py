@@ -106,7 +106,9 @@ async def test_a_former_parent_that_does_not_confirm_is_shown_and_copied_until_t
     assert "a-control writes in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
     assert "a-control may still write" in await refusal(root, "StartMove", **again)
-    assert "global-control leads" in await refusal(unconfirmed["a"], "CloseMove", domain="zone")
+    assert "global-control coordinates" in await refusal(
+        unconfirmed["a"], "CloseMove", domain="zone"
+    )
 
     assert not (await call(root, "CloseMove", domain="zone")).move.open_writers
     await causes(root, kind, shown=False)

@@ -67,7 +67,7 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
         home = home_of(place.state, "nodes/n1")
         assert home is not None
         assert (home.domain, home.disputed) == ("zone-b", False)
-    await until(lambda: successor.replica.is_master, "the successor's master")
+    await until(lambda: successor.replica.is_leader, "the successor's leader")
     reply = await successor.create_policy("zone-b", "after", durable_at="global")
     assert list(reply.receipt.durable_at) == ["zone-b", "b", "global"]
     assert not (await call(root, "GetDomain", name="domains/zone-b")).domain.conflicted_aspects
@@ -79,7 +79,7 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 
 
-async def test_a_site_moves_twice_also_directly_below_the_leader(tree: Tree) -> None:
+async def test_a_site_moves_twice_also_directly_below_the_coordinator(tree: Tree) -> None:
     root = tree["global"]
     release = {"kind": 5, "component": "app", "version": "2.0", "digest": f"sha256:{'a' * 64}"}
     await call(tree["zone"], "CreateArtifact", domain="zone", artifact_id="app", spec=release)
@@ -236,7 +236,7 @@ async def test_a_move_that_a_controller_has_made_up_stops_no_other_and_takes_no_
             source="zone",
             parent="x",
             successor=successor,
-            leader=region.name,
+            coordinator=region.name,
             order_id=2**64 - len(successor) - (successor == "wanted"),
             phase=phase,
         )
@@ -254,7 +254,7 @@ async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> 
         source="x",
         parent="zone",
         successor="y",
-        leader=region.name,
+        coordinator=region.name,
         order_id=1,
         phase=move_pb2.MOVE_PHASE_ORDERED,
     )

@@ -208,7 +208,7 @@ async def test_items_of_another_master_are_forwarded_or_refused_with_its_name(
             code_pb2.PERMISSION_DENIED,
             code_pb2.OK,
         ]
-        assert cut_off.results[0].status.metadata["master"] == "global-control"
+        assert cut_off.results[0].status.metadata["master_of_record"] == "global-control"
         assert [r.status.code for r in linked.results] == [0, 0]
         assert linked.results[0].etag == "e"
         assert linked.results[1].receipt.repeated_request

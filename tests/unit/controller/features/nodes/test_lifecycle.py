@@ -24,7 +24,7 @@ ALICE = (("souverix-principal", "user:alice"),)
 
 
 def maintenance_expiry(host: Host) -> None:
-    host.run_on_master(MaintenanceExpiry(host.replica))
+    host.run_on_leader(MaintenanceExpiry(host.replica))
 
 
 @pytest.fixture

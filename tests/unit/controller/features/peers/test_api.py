@@ -152,7 +152,7 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
     assert parent.lag.backlog.ListFields()
 
 
-async def test_status_names_the_master_its_token_and_the_logs_head(
+async def test_status_names_the_leader_its_token_and_the_logs_head(
     federation: Federation, top: Controller
 ) -> None:
     agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]

@@ -57,21 +57,21 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
 async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
     tmp_path: Path, mode: str
 ) -> None:
-    """With each mastership that nobody is held to a role; once whose certificates are believed."""
+    """With each leadership that nobody is held to a role; once whose certificates are believed."""
     plans = [DomainPlan("global", kind="global", level="global", log="sqlite")]
     federation = LocalFederation(tmp_path, plans, setup=Setup.OFFLINE_CA)
     federation.lay_out()
     config = replace(load_config(federation.config_path("global")), access=AccessSection(mode))
-    for masterships in (1, 2):
+    for leaderships in (1, 2):
         async with running(config) as replica:
             place, expected = (
                 SimpleNamespace(replica=replica),
-                0 if mode == "enforce" else masterships,
+                0 if mode == "enforce" else leaderships,
             )
             authorities = partial(records, place, "certificate_authority.stated")
             await until(authorities, "the CA")
             told_often = partial(is_told, place, "access.not_enforced", expected)
-            await until(told_often, "word of each mastership")
+            await until(told_often, "word of each leadership")
             told, stated = records(place, "access.not_enforced"), authorities()
         assert len(told) == expected
         [ca] = stated

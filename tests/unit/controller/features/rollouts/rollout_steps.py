@@ -59,7 +59,7 @@ def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
 
 
 async def add_nodes(controller: Controller, *nodes: str, is_live: bool = True) -> None:
-    # A master that is still starting would take these links for its predecessor's, and wait for their heartbeats.
+    # A leader that is still starting would take these links for its predecessor's, and wait for their heartbeats.
     await controller.clock.idle()
     for node in nodes:
         steps = create, partial(link, is_live=is_live), report

@@ -62,7 +62,7 @@ class Tree:
         await host.serving()
         state = host.replica.state
         await until(lambda: trust_of(state, domain), "the domain's CA")
-        await until(lambda: host.replica.is_master, "the mastership")
+        await until(lambda: host.replica.is_leader, "the leadership")
 
     async def stop(self, domain: str) -> None:
         await self._stacks.pop(domain).aclose()

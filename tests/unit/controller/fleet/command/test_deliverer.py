@@ -172,11 +172,11 @@ def test_a_command_that_the_node_holds_is_not_sent_again_unless_it_never_was() -
     assert sent(core.step(link, NOW_MS) + core.tick(EXPIRE_MS - 1)) == [("n1", "c2", 1)]
 
 
-def test_an_unconfirmed_at_most_once_dispatch_of_an_earlier_master_is_indeterminate() -> None:
+def test_an_unconfirmed_at_most_once_dispatch_of_an_earlier_leader_is_indeterminate() -> None:
     core = deliverer()
     once = Semantics.AT_MOST_ONCE
     effects = core.step(seen(command(once), n1=dispatched(mine=False, semantics=once)), NOW_MS)
-    assert states(effects) == [("n1", S.INDETERMINATE, "MASTER_CHANGED")]
+    assert states(effects) == [("n1", S.INDETERMINATE, "LEADER_CHANGED")]
     assert core.step(opened("n1", "zone"), NOW_MS) == []
 
 
@@ -188,7 +188,7 @@ def test_ones_own_at_most_once_dispatch_stands_when_facts_are_read_anew() -> Non
     assert core.open_count() == 1
 
 
-def test_an_at_least_once_dispatch_of_an_earlier_master_is_sent_again() -> None:
+def test_an_at_least_once_dispatch_of_an_earlier_leader_is_sent_again() -> None:
     core = deliverer()
     more = Semantics.AT_LEAST_ONCE
     assert core.step(seen(command(more), n1=dispatched(mine=False, semantics=more)), NOW_MS) == []

@@ -32,7 +32,7 @@ def large_zone() -> ConnectivityTable:
 @given(st.integers(0, 625))
 def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
     timing = timing_of(nodes)
-    assert (timing.interval_s, timing.node_silence_s, timing.master_silence_s) == (2.5, 7.5, 5.0)
+    assert (timing.interval_s, timing.node_silence_s, timing.leader_silence_s) == (2.5, 7.5, 5.0)
     assert timing.adapted(Thresholds()) == Thresholds()
 
 
@@ -40,10 +40,10 @@ def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
 def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_ttl_s: float) -> None:
     timing = timing_of(nodes, lease_ttl_s)
     assert timing.interval_s == timing_of(nodes).interval_s
-    assert timing.interval_s <= MAX_HEARTBEAT_SHARE * timing.master_silence_s + 1e-9
-    assert lease_ttl_s <= timing.master_silence_s <= MAX_SILENCE_LIMIT_S
+    assert timing.interval_s <= MAX_HEARTBEAT_SHARE * timing.leader_silence_s + 1e-9
+    assert lease_ttl_s <= timing.leader_silence_s <= MAX_SILENCE_LIMIT_S
     assert timing.spread_s <= MAX_SPREAD_S
-    assert timing.master_silence_s + timing.spread_s <= timing.failover_s
+    assert timing.leader_silence_s + timing.spread_s <= timing.failover_s
     assert timing.node_silence_s + timing.adapted(Thresholds()).autonomous_after_s <= MAX_NOTICE_S
 
 

@@ -162,7 +162,7 @@ def test_below_a_cut_further_up_is_known_as_well(three: Three) -> None:
     assert told.unreachable_since_ms("region-a") is None
 
 
-def test_a_standby_knows_what_its_master_recorded(three: Three) -> None:
+def test_a_standby_knows_what_its_leader_recorded(three: Three) -> None:
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     assert freshness(three.region, None).unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS

@@ -192,7 +192,7 @@ def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_i
         ("AUTONOMOUS", False, "return_eta", "has announced no return"),
         ("AUTONOMOUS", True, "return_eta", "is overdue"),
         ("EDGE_CACHED", True, "sync_debt.estimated_duration", "when it returns"),
-        ("REPLAYING", False, "sync_debt.estimated_duration", "only the master of north"),
+        ("REPLAYING", False, "sync_debt.estimated_duration", "only the leader of north"),
     ],
 )
 def test_an_estimate_that_cannot_be_made_says_why(

@@ -1,4 +1,4 @@
-"""What a master does about rollouts and for the nodes that call it. All decisions are the product's; this only says
+"""What a leader does about rollouts and for the nodes that call it. All decisions are the product's; this only says
 when they are due, as the reconcilers and the node link do.
 """
 
@@ -43,15 +43,15 @@ if TYPE_CHECKING:
     from tests.simulation.rollouts.nodes import Node
     from tests.simulation.rollouts.play import Rollouts
 
-#: How long changes are gathered before a master looks at them.
+#: How long changes are gathered before a leader looks at them.
 GATHER_MS = (10, 90)
 
 #: When an open attempt is looked at again, each counted from the look before. Together they outlast all its limits.
 LOOKS_MS = (250, 500, 2_000, 4_000, 8_000)
 
 
-class Master:
-    """One mastership of one replica."""
+class Leader:
+    """One leadership of one replica."""
 
     def __init__(self, rollouts: Rollouts, replica: Replica) -> None:
         self._rollouts, self._replica, self._fleet = rollouts, replica, rollouts.fleet
@@ -149,7 +149,7 @@ class Master:
 
     def _work(self) -> None:
         self._is_due = False
-        if self._rollouts.masters.get(self._replica) is not self or not self._replica.is_master:
+        if self._rollouts.leaders.get(self._replica) is not self or not self._replica.is_leader:
             return
         nodes, self._nodes = self._nodes, {}
         touched = False

@@ -23,8 +23,8 @@ from souverix.v1 import audit_pb2
 RETRY_S = 1.0
 
 
-class MoveLeader(Reconciler[int]):
-    """Each key is the `order_id` of a move that this controller leads."""
+class MoveCoordinator(Reconciler[int]):
+    """Each key is the `order_id` of a move that this controller coordinates."""
 
     needs_recovery = True
 
@@ -72,7 +72,7 @@ class MoveLeader(Reconciler[int]):
         is_done = moves.Phase(move.phase) is moves.Phase.DONE
         late = declarations_due(self.state, before) if is_done else []
         if late:
-            # The copies have the leader's signature, so only this entry tells who has written for the successor.
+            # The copies have the coordinator's signature, so only this entry tells who has written for the successor.
             writers = sorted({write.origin.controller for _, write in late})
             record = audit_pb2.AuditRecord(
                 action="move.late_writes_carried",
@@ -80,7 +80,7 @@ class MoveLeader(Reconciler[int]):
                 details={"source": move.source, "writers": some_of(writers, MAX_NAMED)},
             )
             self.audit(proposal, move.ancestor, record)
-        if after := moves.lead(proposal, move):
+        if after := moves.coordinate(proposal, move):
             record = audit_pb2.AuditRecord(
                 action=f"move.{moves.Phase(after.phase).name.lower()}",
                 resource=f"domains/{move.source}",

@@ -1,4 +1,4 @@
-"""Elects the master with an etcd lease: the mastership key exists only as long as its lease."""
+"""Elects the leader with an etcd lease: the leadership key exists only as long as its lease."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from controller.eventlog.etcd.errors import (
     OutcomeUnknown,
 )
 from controller.eventlog.etcd.lease import Lease
-from controller.eventlog.port import Mastership
+from controller.eventlog.port import Leadership
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
 
-class EtcdMastershipLease:
-    """A mastership held through an etcd lease that is kept alive in the background."""
+class EtcdLeadershipLease:
+    """A leadership held through an etcd lease that is kept alive in the background."""
 
-    def __init__(self, lease: Lease, mastership: Mastership) -> None:
-        self.mastership = mastership
+    def __init__(self, lease: Lease, leadership: Leadership) -> None:
+        self.leadership = leadership
         self._lease = lease
 
     @property
@@ -40,13 +40,13 @@ class EtcdMastershipLease:
         await self._lease.lost()
 
     async def release(self) -> None:
-        """Give up the mastership at once. If etcd cannot be reached, the lease expires by itself."""
+        """Give up the leadership at once. If etcd cannot be reached, the lease expires by itself."""
         await _revoke(self._lease)
 
 
 async def campaign(
     etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int = 0
-) -> EtcdMastershipLease:
+) -> EtcdLeadershipLease:
     """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait.
 
     The fencing token is the key's create_revision plus `token_base`.
@@ -71,7 +71,7 @@ async def campaign(
 
 async def _try_to_acquire(
     etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int
-) -> EtcdMastershipLease | None:
+) -> EtcdLeadershipLease | None:
     lease = await etcd.grant(math.ceil(ttl_s))
     try:
         token = await _claim(etcd, key, candidate, lease)
@@ -82,7 +82,7 @@ async def _try_to_acquire(
         await _revoke(lease)
         return None
     lease.keep_alive()
-    return EtcdMastershipLease(lease, Mastership(token_base + token))
+    return EtcdLeadershipLease(lease, Leadership(token_base + token))
 
 
 async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | None:
