@@ -65,6 +65,8 @@ def main() -> None:
     """Serve one domain of a Souverix federation.
 
     \b
+    A temporary controller and node, without root or configuration:
+      souverix-controller dev
     A new federation, on the host of its root:
       souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice
     A controller below it, on its own host:
@@ -230,6 +232,11 @@ def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -
 
 
 for deferred in (
+    DeferredCommand(
+        "dev",
+        "controller.install.dev:dev_command",
+        short_help="Run a temporary controller and node, for trying Souverix.",
+    ),
     DeferredCommand(
         "init",
         "controller.install.init:init_command",

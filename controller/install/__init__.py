@@ -1,1 +1,1 @@
-"""Puts a new controller on its host: the commands `init`, `join` and `issue-user`."""
+"""Puts a new controller on its host: the commands `dev`, `init`, `join` and `issue-user`."""

@@ -7,7 +7,7 @@ import os
 import secrets
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -54,19 +54,21 @@ def console(session: Session, port: int) -> None:
         ) from error
     # Accepted connections inherit this. Otherwise, a browser waits 40 ms for the end of each file.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    key = secrets.token_urlsafe(24)
-    session.output.line(f"http://127.0.0.1:{listener.getsockname()[1]}/?key={key}")
     with listener:
-        asyncio.run(_serve(context, key, listener))
+        asyncio.run(_serve(context, listener, session.output.line))
 
 
-async def _serve(context: Context, key: str, listener: socket.socket) -> None:
+async def _serve(
+    context: Context, listener: socket.socket, show_url: Callable[[str], None]
+) -> None:
     with _console_installed():
         import uvicorn
 
         from souverix.console.app import Console, Renderer
         from souverix.console.authentication import KeyAuthenticator
         from souverix.console.routes import application
+    key = secrets.token_urlsafe(24)
+    show_url(f"http://127.0.0.1:{listener.getsockname()[1]}/?key={key}")
     async with AsyncClient(context) as client:
         renderer = Renderer()
         authenticator = KeyAuthenticator(Console(client, renderer), renderer, key)
@@ -128,6 +130,6 @@ def _console_installed() -> Iterator[None]:
         yield
     except ImportError as error:
         raise BadInput(
-            f"the console is not installed: {error}",
-            "install it with: pip install 'souverix-control-plane[console]'",
+            f"the console is not installed ({error})",
+            "reinstall from the clone with the console extra: pip install '.[console]'",
         ) from error

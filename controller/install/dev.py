@@ -1,0 +1,232 @@
+"""`souverix-controller dev`: a temporary controller, node and console for trying Souverix.
+
+Each runs as a child process, because the Debian packages install the three programs into separate environments.
+
+The API has no authentication, so every local user can send commands to the node. The node's settings therefore declare
+no components, applications, scripts or forwarded ports, and no log but its own. The API cannot add any of these.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+
+import click
+import grpc
+import tomlkit
+
+from controller.eventlog import die_with_parent
+from controller.pki.signing import Ed25519Signer
+from controller.replica.genesis import make_genesis
+from federation.events.identifiers import controller_id_of
+from souverix.dial.dialer import Dialer
+from souverix.settings.options import option
+from souverix.tasks import first_done
+from souverix.v1 import node_pb2, node_pb2_grpc
+
+DOMAIN, NODE, HOST = "dev", "local", "127.0.0.1"
+
+START_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.1
+
+#: How much of a failed program's log the error message quotes.
+LOG_TAIL_LINES = 10
+
+_READY = """\
+Souverix is running in dev mode. Do not use it in production.
+
+  API:      {address} (plaintext; every user of this host has full access)
+  Console:  {console}
+  Node:     {node}, in domain {domain}
+  Data:     {directory} (SQLite and logs; deleted on exit)
+
+Try these in another terminal:
+
+{unset}\
+  souverixctl --server {address} get nodes
+  souverixctl --server {address} command ping {node} --wait
+  grpcurl -plaintext {address} list
+  grpcurl -plaintext -d '{{"domain": "{domain}"}}' {address} souverix.v1.NodeService/ListNodes
+
+Press Ctrl-C to stop."""
+
+
+@click.command("dev", short_help="Run a temporary controller and node, for trying Souverix.")
+@option("--port PORT", f"API port on {HOST}.", type=click.IntRange(1, 65535), default=7400)
+def dev_command(port: int) -> None:
+    """Run a temporary controller with this host as its node, and the console if it is installed.
+
+    Dev mode needs no root and no configuration. It listens on loopback, without TLS or authentication, and deletes all
+    data on exit. For production, use `init`.
+
+    \b
+    souverix-controller dev
+    """
+    try:
+        socket.create_server((HOST, port)).close()
+    except OSError as error:
+        cause = os.strerror(error.errno or 0)
+        raise click.ClickException(
+            f"cannot listen on {HOST}:{port}: {cause}. Choose another port with --port."
+        ) from error
+    try:
+        asyncio.run(_run_until_signal(f"{HOST}:{port}"))
+    except OSError as error:
+        raise click.ClickException(str(error)) from error
+
+
+async def _run_until_signal(address: str) -> None:
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    with tempfile.TemporaryDirectory(prefix="souverix-dev-") as directory:
+        await first_done(stop.wait(), _run(Path(directory), address))
+
+
+async def _run(directory: Path, address: str) -> None:
+    """Runs the programs until cancelled. Raises `click.ClickException` if the controller or the node fails."""
+    run_node = _find_program("souverix-node", "souverix.node")
+    run_ctl = _find_program("souverixctl", "souverix.cli")
+    run_controller = _find_program("souverix-controller", "controller")
+    _write_settings(directory, address)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(name: str, *command: str) -> _Child:
+            return await stack.enter_async_context(_running(name, command, directory))
+
+        controller = await start("controller", *run_controller, "run", "--config=controller.toml")
+        console = await start("console", *run_ctl, "console", f"--server={address}")
+        # A node that starts before the controller would back off before its next attempt.
+        await first_done(controller.fail_on_exit(), _wait_for_nodes(address, 0))
+        node = await start("node", *run_node, "run", "--config=node.toml")
+        await first_done(
+            controller.fail_on_exit(), node.fail_on_exit(), _wait_for_nodes(address, 1)
+        )
+        variables = " ".join(sorted(filter(_is_client_variable, os.environ)))
+        click.echo(
+            _READY.format(
+                address=address,
+                console=await console.first_line() or " ".join(console.log_tail().split()),
+                node=NODE,
+                domain=DOMAIN,
+                directory=directory,
+                unset=f"  unset {variables}\n" if variables else "",
+            )
+        )
+        await first_done(controller.fail_on_exit(), node.fail_on_exit())
+
+
+def _find_program(name: str, package: str) -> list[str]:
+    """Returns the command that runs a program from this installation, or else from PATH."""
+    if find_spec(package):
+        return [sys.executable, "-P", "-m", f"{package}.main"]
+    if path := shutil.which(name):
+        return [os.path.abspath(path)]
+    raise click.ClickException(f"dev mode needs {name}. Install the package of that name.")
+
+
+def _is_client_variable(name: str) -> bool:
+    """Whether a variable could make `souverixctl` use the address or credentials of a real fleet."""
+    return name.startswith("SOUVERIX_")
+
+
+def _write_settings(directory: Path, address: str) -> None:
+    root, signer, controller_id = (
+        Ed25519Signer.generate(),
+        Ed25519Signer.generate(),
+        controller_id_of(DOMAIN),
+    )
+    signer.save(directory / "signing-key.pem")
+    genesis = make_genesis(root, signer, controller_id, DOMAIN)
+    (directory / "genesis.bin").write_bytes(genesis.SerializeToString())
+    controller = {
+        "controller": {"id": controller_id, "domain": DOMAIN, "data_dir": "controller"},
+        "listen": {"address": address},
+        "log": {"kind": "sqlite"},
+        "trust": {
+            "root_public_key": root.public_key.hex(),
+            "signing_key": "signing-key.pem",
+            "genesis": "genesis.bin",
+        },
+        "agents": {"enrollment": "open"},
+    }
+    node = {
+        "node": NODE,
+        "controllers": [address],
+        "state_dir": "node",
+        "tunnels": {"logs": {"agent": str(directory / "node.log")}},
+    }
+    for name, settings in (("controller", controller), ("node", node)):
+        (directory / f"{name}.toml").write_text(tomlkit.dumps(settings), encoding="utf-8")
+
+
+async def _wait_for_nodes(address: str, count: int) -> None:
+    """Waits until the controller answers, and has `count` connected nodes."""
+    request = node_pb2.ListNodesRequest(domain=DOMAIN, filter="mode = LIVE")
+    try:
+        async with asyncio.timeout(START_TIMEOUT_S):
+            while True:
+                with contextlib.suppress(grpc.RpcError):
+                    dialed = await Dialer(environment={}).open([address], None, START_TIMEOUT_S)
+                    async with dialed.channel as channel:
+                        reply = await node_pb2_grpc.NodeServiceStub(channel).ListNodes(request)
+                    if len(reply.nodes) >= count:
+                        return
+                await asyncio.sleep(POLL_INTERVAL_S)
+    except TimeoutError:
+        raise click.ClickException(
+            f"the {'node' if count else 'controller'} was not ready after {START_TIMEOUT_S:g} s"
+        ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class _Child:
+    name: str
+    process: asyncio.subprocess.Process
+    log_path: Path
+
+    async def fail_on_exit(self) -> None:
+        status = await self.process.wait()
+        raise click.ClickException(
+            f"the {self.name} exited with status {status}:\n{self.log_tail()}"
+        )
+
+    async def first_line(self) -> str:
+        """Returns the first line of standard output, or an empty string if the program exits without one."""
+        assert self.process.stdout is not None  # noqa: S101 it is a pipe
+        return (await self.process.stdout.readline()).decode().strip()
+
+    def log_tail(self) -> str:
+        return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:])
+
+
+@contextlib.asynccontextmanager
+async def _running(name: str, command: tuple[str, ...], directory: Path) -> AsyncIterator[_Child]:
+    """Runs a program during the block, and then kills it: its data is about to be deleted."""
+    log_path = directory / f"{name}.log"
+    with log_path.open("wb") as log:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-I", die_with_parent.__file__, str(os.getpid()), *command),
+            cwd=directory,
+            env={key: value for key, value in os.environ.items() if not _is_client_variable(key)},
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,  # Ctrl-C must reach only the parent.
+        )
+    try:
+        yield _Child(name, process, log_path)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
