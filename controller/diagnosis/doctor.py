@@ -16,7 +16,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig, ParentSection
 from controller.diagnosis.check import Loaded, load
 from controller.eventlog.errors import LogError
-from controller.replica.configured_log import reach_log
+from controller.replica.configured_log import external_log_exists
 from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
 from souverix.diagnosis.service import Service
 from souverix.diagnosis.steps import Answer, Destination, RouteTest
@@ -84,7 +84,7 @@ def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
     """A log on this host is tested by the replica's answer."""
     if config.log.kind == "etcd" and config.log.endpoints:
         try:
-            asyncio.run(asyncio.wait_for(reach_log(config), timeout_s))
+            asyncio.run(asyncio.wait_for(external_log_exists(config.log), timeout_s))
         except (LogError, TimeoutError) as error:
             message = str(error) or f"etcd gives no answer within {timeout_s:g} s"
             cure = "start a majority of etcd's members, or correct log.endpoints and [log.access]"

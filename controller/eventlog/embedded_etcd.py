@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import shutil
 import socket
 import sys
 import time
@@ -29,6 +28,7 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
+from controller.eventlog.etcd.program import etcd_environment, find_etcd
 from controller.eventlog.membership import ClusterMember
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
@@ -79,17 +79,6 @@ _MEMBER_ENVIRONMENT = {
 _log = logging.getLogger(__name__)
 
 
-def find_etcd(binary: str) -> str:
-    """Return the path of the program. Raises LogRefused if it does not exist."""
-    program = shutil.which(binary)
-    if program is None:
-        raise LogRefused(
-            f"etcd not found as {binary!r}; install etcd, name its path, give the endpoints "
-            "of a running etcd, or use the SQLite log"
-        )
-    return program
-
-
 class EmbeddedEtcd:
     """A supervised local etcd with its data in `directory`."""
 
@@ -125,9 +114,9 @@ class EmbeddedEtcd:
         """Start etcd and wait until it is healthy.
 
         Call this in the main thread: the kernel treats the end of the starting thread as the end of the parent. Raises
-        LogRefused if the program does not exist, LogUnavailable if it does not start.
+        LogRefused if the program is missing or unsupported, LogUnavailable if it does not start.
         """
-        program = find_etcd(self._binary)
+        program = await asyncio.to_thread(find_etcd, self._binary)
         if refusal := refusal_at(self._directory.parent):
             raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {refusal}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -215,7 +204,7 @@ class EmbeddedEtcd:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=_environment() | (_MEMBER_ENVIRONMENT if self._member else {}),
+                env=etcd_environment() | (_MEMBER_ENVIRONMENT if self._member else {}),
             )
         return self._process
 
@@ -295,16 +284,6 @@ def _free_ports() -> tuple[int, int]:
         for probe in (first, second):
             probe.bind(("127.0.0.1", 0))
         return first.getsockname()[1], second.getsockname()[1]
-
-
-def _environment() -> dict[str, str]:
-    """Return our environment without the variables that etcd would read as flags."""
-    passed_through = "ETCD_UNSUPPORTED_ARCH"
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith("ETCD_") or name == passed_through
-    }
 
 
 def make_certificates(directory: Path) -> TlsFiles:

@@ -10,12 +10,13 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 from controller.config.file import member_listener
-from controller.config.sections import ConfigError, ControllerConfig
+from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.embedded_etcd import EmbeddedEtcd, find_etcd
+from controller.eventlog.embedded_etcd import EmbeddedEtcd
 from controller.eventlog.errors import LogRefused
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
+from controller.eventlog.etcd.program import find_etcd
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.local_log import MEMBER, OWN_ETCD, SQLITE, MovedLog, is_shared
@@ -60,7 +61,7 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
         if config.log.kind == "sqlite":
             log = SqliteLog(directory / SQLITE, uuid.uuid4().hex)
         elif config.log.endpoints:
-            log = EtcdLog(_access(config), config.log.prefix)
+            log = EtcdLog(_access(config.log), config.log.prefix)
         else:
             member = _member_of(config)
             own = directory / (MEMBER if member else OWN_ETCD)
@@ -140,18 +141,18 @@ def check_log_settings(config: ControllerConfig) -> None:
         _member_of(config)
         find_etcd(config.log.etcd_binary)
         return
-    access = _access(config)
+    access = _access(config.log)
     with as_log_errors():
         access.addresses()
         if access.tls is not None:
             access.tls.read()
 
 
-async def reach_log(config: ControllerConfig) -> None:
-    """Reads from the etcd at `log.endpoints`. Raises `ConfigError`, `LogError`."""
-    log = EtcdLog(_access(config), config.log.prefix)
+async def external_log_exists(settings: LogSection) -> bool:
+    """Returns whether the etcd at `settings.endpoints` has a log at the prefix. Raises `ConfigError`, `LogError`."""
+    log = EtcdLog(_access(settings), settings.prefix)
     try:
-        await log.exists()
+        return await log.exists()
     finally:
         await log.close()
 
@@ -167,8 +168,8 @@ def _make_private(directory: Path) -> None:
         _log.warning("data directory is readable by other users", extra=fields)
 
 
-def _access(config: ControllerConfig) -> Access:
-    section = config.log.access
+def _access(settings: LogSection) -> Access:
+    section = settings.access
     tls = None
     if section.ca:
         tls = TlsFiles(
@@ -185,4 +186,4 @@ def _access(config: ControllerConfig) -> Access:
                 f"log.access.password_file {section.password_file!r} cannot be read: {error.strerror}"
             ) from error
         password = Password(section.user, secret)
-    return Access(config.log.endpoints, tls, password, section.allow_lossy_versions)
+    return Access(settings.endpoints, tls, password, section.allow_lossy_versions)

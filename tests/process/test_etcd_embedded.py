@@ -97,7 +97,7 @@ async def test_it_dies_when_its_owner_is_killed(
 
 
 async def test_a_missing_program_is_named_with_the_next_step(tmp_path: Path) -> None:
-    with pytest.raises(LogRefused, match=r"no-such-etcd.*install etcd"):
+    with pytest.raises(LogRefused, match=r"no-such-etcd.*Install etcd"):
         await EmbeddedEtcd("no-such-etcd", tmp_path / "etcd").start()
 
 

@@ -323,10 +323,15 @@ class Connection:
                     return
 
 
-def refuse_lossy_version(version: str) -> None:
-    """Raise LossyVersion for etcd 3.5.0 to 3.5.2, which can lose writes when a member is killed under load."""
+def is_lossy_version(version: str) -> bool:
+    """Returns whether `version` is etcd 3.5.0 to 3.5.2, which can lose writes when a member is killed under load."""
     numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
-    if _FIRST_LOSSY <= numbers <= _LAST_LOSSY:
+    return _FIRST_LOSSY <= numbers <= _LAST_LOSSY
+
+
+def refuse_lossy_version(version: str) -> None:
+    """Raises `LossyVersion` if `version` can lose writes."""
+    if is_lossy_version(version):
         raise LossyVersion(
             f"etcd {version} can lose acknowledged writes when it is killed; "
             "install 3.5.3 or newer, or accept the risk explicitly"
