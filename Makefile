@@ -48,12 +48,12 @@ $(VENV):
 	@echo "Creating .venv ..."
 	@$(PYTHON) -m venv .venv
 
-$(INSTALLED): pyproject.toml client/pyproject.toml requirements.lock | $(VENV)
+$(INSTALLED): pyproject.toml requirements.lock | $(VENV)
 	$(UV_INSTALL) -e . -r pyproject.toml --all-extras --group dev
 	touch $@
 
 # Only what the programs need. Python compiles the few modules that they import.
-$(RUNNABLE): pyproject.toml client/pyproject.toml requirements.lock hatch_build.py $(PROTOS) | $(VENV)
+$(RUNNABLE): pyproject.toml requirements.lock hatch_build.py $(PROTOS) | $(VENV)
 	@echo "Installing Souverix into .venv ..."
 	@$(UV_INSTALL) -e '.[console]' --reinstall-package souverix-control-plane
 	@$(BIN)/python -c 'import controller.app, souverix.fleetsim.main'
@@ -116,7 +116,7 @@ docs: setup $(DOCS_INSTALLED) ## build the documentation, with its generated ref
 # uv.lock would record the URL of the package index, so the lock is a requirements file with hashes.
 lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UPGRADE=grpcio also upgrades a package
 	$(UV) pip compile --quiet pyproject.toml --all-extras --group dev --group docs --universal --python-version 3.11 \
-		--generate-hashes --no-emit-package souverix-client --custom-compile-command 'make lock' \
+		--generate-hashes --custom-compile-command 'make lock' \
 		$(addprefix --upgrade-package=,$(UPGRADE)) --output-file requirements.lock
 
 packages: setup ## build the Debian packages, and the agent also for arm64 and as RPMs, into build/packages

@@ -11,6 +11,7 @@ packages at the same time.
 from __future__ import annotations
 
 import os
+import runpy
 import sys
 import tempfile
 from importlib.resources import files
@@ -175,12 +176,15 @@ class GenerateContract(BuildHookInterface[Any]):
         """Generates the packages in place, for a wheel as well as for an editable install.
 
         `packages` in the hook's configuration names further paths beside this file that the wheel should contain.
+        With `browser-files`, the console's script library and font are downloaded if npm is available.
         """
         root = Path(__file__).resolve().parent
         generate(root)
         if version != "editable":
             for package in self.config.get("packages", ()):
                 build_data["force_include"][str(root / package)] = package
+            if self.config.get("browser-files"):
+                runpy.run_path(str(root / "tools" / "browser_files.py"), run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Fetches the files of others that the console sends to browsers, from npm, into `souverix/console/static/vendor/`.
 
 They are not committed, but are part of the built package, so that the console needs no other host. Without npm, the
-console works, but its pages do not update by themselves.
+console uses a system font, and redraws a changed page instead of patching it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def main() -> None:
     except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
         cause = f"the download failed: {error}" if shutil.which("npm") else "npm is not installed"
         print(
-            f"warning: console pages will not refresh automatically, because {cause}",
+            f"warning: the console will use a system font and simpler page updates, because {cause}",
             file=sys.stderr,
         )
 

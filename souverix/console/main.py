@@ -78,7 +78,7 @@ def _with_console(
         from souverix.console.serving import SharedConsole
     except ImportError as error:
         raise click.ClickException(
-            f"{error}; install the console with: pip install 'souverix-control-plane[console]'"
+            f"{error}; reinstall from the clone with the console extra: pip install '.[console]'"
         ) from error
     try:
         shared = SharedConsole(load_settings(path))

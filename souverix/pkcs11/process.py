@@ -130,7 +130,9 @@ class ModuleProcess:
         self, uri: KeyUri, ask_pin: AskPin | None
     ) -> tuple[subprocess.Popen[bytes], socket.socket]:
         if importlib.util.find_spec("pkcs11") is None:
-            raise KeyUnavailable("python-pkcs11 is missing: install souverix-control-plane[pkcs11]")
+            raise KeyUnavailable(
+                "python-pkcs11 is missing: run pip install '.[pkcs11]' in the clone"
+            )
         if not os.path.isfile(uri.module):
             raise KeyUnavailable(f"the module {uri.module} is not there: check module-path")
         self._pin = _read_pin(uri, ask_pin)

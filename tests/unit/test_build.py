@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from importlib.metadata import entry_points, requires, version
+from importlib.metadata import entry_points, requires
 from itertools import chain
 from pathlib import Path
 
@@ -55,7 +55,6 @@ def test_the_lock_file_pins_every_dependency_by_hash_and_names_no_host() -> None
     assert "://" not in text
     locked = re.findall(r"^(\S+)==(\S+).*\n +--hash=sha256:", text, re.MULTILINE)
     assert len(locked) == len(re.findall(r"^[^#\s]", text, re.MULTILINE))
-    locked.append(("souverix-client", version("souverix-client")))
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
     declared = chain(
         pyproject["project"]["dependencies"],
@@ -65,6 +64,15 @@ def test_the_lock_file_pins_every_dependency_by_hash_and_names_no_host() -> None
     for requirement in map(Requirement, declared):
         pins = [pin for name, pin in locked if name == canonicalize_name(requirement.name)]
         assert list(requirement.specifier.filter(pins)), f"{requirement}: run `make lock`"
+
+
+def test_the_main_distribution_has_the_version_and_dependencies_of_the_client() -> None:
+    main, client = (
+        tomllib.loads((directory / "pyproject.toml").read_text())["project"]
+        for directory in (ROOT, ROOT / "client")
+    )
+    assert client["version"] == main["version"]
+    assert set(client["dependencies"]) <= set(main["dependencies"])
 
 
 def test_the_commands_are_installed() -> None:

@@ -100,7 +100,7 @@ def _build_environments(
     native: Architecture, wanted: Iterable[tuple[Environment, Architecture, Path]]
 ) -> None:
     """Builds each environment for its architecture, below its directory."""
-    wheels = [_wheel(directory) for directory in (ROOT / "client", ROOT)]
+    wheel = _build_wheel()
     # This interpreter compiles the bytecode for all architectures.
     builder = OUT / "python"
     install_interpreter(native, builder, PurePosixPath(builder))
@@ -110,19 +110,17 @@ def _build_environments(
         for environment, architecture, root in wanted:
             print(f"packages: {environment.name} for {architecture.name}", flush=True)
             install_interpreter(architecture, environment.below(root), environment.prefix)
-            jobs.append(threads.submit(environment.install, root, architecture, wheels, python))
+            jobs.append(threads.submit(environment.install, root, architecture, wheel, python))
         for job in jobs:
             job.result()
 
 
-def _wheel(directory: Path) -> Path:
-    """Builds the distribution in a directory."""
-    before = set(OUT.glob("*.whl"))
+def _build_wheel() -> Path:
     hatchling = [sys.executable, "-P", "-m", "hatchling"]
     subprocess.run(
-        [*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=directory, check=True
+        [*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=ROOT, check=True
     )
-    (wheel,) = set(OUT.glob("*.whl")) - before
+    (wheel,) = OUT.glob("*.whl")
     return wheel
 
 

@@ -56,9 +56,7 @@ class Environment:
         """Returns its directory within a package's files."""
         return root / self.prefix.relative_to("/")
 
-    def install(
-        self, root: Path, architecture: Architecture, wheels: Sequence[Path], python: Path
-    ) -> None:
+    def install(self, root: Path, architecture: Architecture, wheel: Path, python: Path) -> None:
         """Adds libraries and programs to the interpreter below `root`, and compiles them.
 
         `python` is an interpreter of the same version that runs on this machine.
@@ -66,8 +64,7 @@ class Environment:
         tree = self.below(root)
         site = tree / LIBRARY / "site-packages"
         self._install_libraries(site, architecture, python)
-        for wheel in wheels:
-            self._unpack(wheel, site)
+        self._unpack(wheel, site)
         for unused in [file for pattern in FOR_DEVELOPERS for file in site.glob(pattern)]:
             unused.unlink()
         for bundle in (site / name for name in BUNDLED_CA):

@@ -11,6 +11,17 @@ function localTimes(root) {
   }
 }
 
+// Builds made without npm lack htmx, and replace the whole content. This keeps open sections and the graph's position.
+function replaceContent(page, text) {
+  const sections = () => [...page.querySelectorAll("details")];
+  const title = (section) => section.querySelector("summary")?.textContent;
+  const wasOpen = new Map(sections().map((section) => [title(section), section.open]));
+  const {scrollLeft, scrollTop} = page.querySelector("#canvas") ?? {};
+  page.innerHTML = text;
+  for (const section of sections()) section.open = wasOpen.get(title(section)) ?? section.open;
+  page.querySelector("#canvas")?.scrollTo(scrollLeft, scrollTop);
+}
+
 // Asks again and again, and holds no connection: a browser has only six to one host, for all of its windows.
 async function follow(page) {
   let shown = "";
@@ -22,12 +33,13 @@ async function follow(page) {
       // Who may not see the page any more is told so by the page itself.
       if (answer.status === 403) return location.reload();
       const text = await answer.text();
-      // Rows must not move under somebody who is choosing among them.
-      const isChoosing = page.querySelector("table :checked") !== null;
+      // Rows must not move under somebody who is choosing among them. Without htmx, an update would also reset a form.
+      const isChoosing = page.querySelector(window.htmx ? "table :checked" : "table :checked, form :focus") !== null;
       document.body.classList.toggle("lost", !answer.ok);
       document.body.classList.toggle("choosing", isChoosing);
       if (answer.status !== 200 || isChoosing) continue;
-      await htmx.swap({text, sourceElement: page, target: page, swap: "innerMorph ignoreTitle:true"});
+      if (window.htmx) await htmx.swap({text, sourceElement: page, target: page, swap: "innerMorph ignoreTitle:true"});
+      else replaceContent(page, text);
       shown = answer.headers.get("Page-Digest");
       localTimes(page);
       page.dispatchEvent(new Event("updated", {bubbles: true}));
@@ -45,5 +57,5 @@ document.addEventListener("focusin", ({target}) => {
 document.addEventListener("DOMContentLoaded", () => {
   localTimes(document);
   const page = document.getElementById("page");
-  if (page.dataset.live && window.htmx) follow(page);
+  if (page.dataset.live) follow(page);
 });

@@ -18,7 +18,6 @@ def test_a_half_created_environment_is_completed(target: str, tmp_path: Path) ->
         "pyproject.toml",
         "requirements.lock",
         "hatch_build.py",
-        "client",
         "proto",
         "tools",
     ]:
