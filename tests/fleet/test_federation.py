@@ -99,7 +99,9 @@ def test_the_root_sees_and_commands_the_nodes_of_a_zone(fleet: Fleet) -> None:
     for name in names:
         fleet.add_node(name, zone)
 
-    nodes = api.ListNodes(node_pb2.ListNodesRequest(domain="zone")).nodes
+    nodes = api.ListNodes(
+        node_pb2.ListNodesRequest(domain="zone", view=node_pb2.NODE_VIEW_FULL)
+    ).nodes
     assert [node.id for node in nodes if node.inventory.memory_bytes] == names
 
     for semantics in (

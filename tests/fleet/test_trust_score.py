@@ -34,7 +34,9 @@ def assert_trust(controller: Controller, score: float, *reasons: str) -> None:
     trust = controller.node("edge-1").trust
     assert trust.trust_score == score
     assert {entry.reason for entry in trust.reasons} >= set(reasons)
-    request = node_pb2.ListNodesRequest(filter=f"trust = {score}", order_by="trust")
+    request = node_pb2.ListNodesRequest(
+        filter=f"trust = {score}", order_by="trust", view=node_pb2.NODE_VIEW_FULL
+    )
     [listed] = controller.api.ListNodes(request).nodes
     assert listed.trust.reasons == trust.reasons
 

@@ -79,7 +79,9 @@ class LinkedZone:
 
     def shown_live(self) -> int:
         """Returns how many nodes of the load generator the controller lists as LIVE."""
-        request = node_pb2.ListNodesRequest(domain=self.domain, filter="mode = LIVE", page_size=1)
+        request = node_pb2.ListNodesRequest(
+            domain=self.domain, filter="mode = LIVE", page_size=1, view=node_pb2.NODE_VIEW_FULL
+        )
         return int(self.deployment.call(self.domain, request, self.leader).total_size)
 
     def check_reports(self, nodes: Sequence[int], at: str = "") -> None:

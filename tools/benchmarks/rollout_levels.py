@@ -161,7 +161,9 @@ class _Tree:
             raise TimeoutError(f"the background work needed more than {LIMIT_S:g} s")
 
     def _count(self, matching: str) -> int:
-        request = node_pb2.ListNodesRequest(filter=matching, page_size=1)
+        request = node_pb2.ListNodesRequest(
+            filter=matching, page_size=1, view=node_pb2.NODE_VIEW_FULL
+        )
         return int(self._deployment.call(ROOT, request).total_size)
 
     def _events(self) -> int:

@@ -109,7 +109,7 @@ def _give_up(client: Clients) -> None:
     """Calls methods of all kinds, and gives up after some time or some answers."""
     stub = client.stub
     unary = [
-        (stub.ListNodes, node_pb2.ListNodesRequest()),
+        (stub.ListNodes, node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL)),
         (stub.ListDomains, domain_pb2.ListDomainsRequest()),
         (stub.ListAttentionItems, attention_pb2.ListAttentionItemsRequest()),
     ]

@@ -216,7 +216,9 @@ async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
 
 
 async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
-    request = node_pb2.ListNodesRequest(domain=ZONE, include_subtree=True)
+    request = node_pb2.ListNodesRequest(
+        domain=ZONE, include_subtree=True, view=node_pb2.NODE_VIEW_FULL
+    )
     found: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
     return found
 

@@ -173,7 +173,11 @@ class _Twins:
         counts = {}
         for which, text in enumerate(queries.FILTERS):
             request = node_pb2.ListNodesRequest(
-                domain=DOMAIN, include_subtree=True, filter=text, page_size=1
+                domain=DOMAIN,
+                include_subtree=True,
+                filter=text,
+                page_size=1,
+                view=node_pb2.NODE_VIEW_FULL,
             )
             counts[text] = stub.ListNodes(request).total_size
             assert counts[text] == self._plain.page(which, now_ms), text

@@ -299,7 +299,8 @@ class _NodePage:
     def __init__(self, query: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
         self._query = query
         self._read_mask = request.read_mask
-        self.is_basic = request.view == node_pb2.NODE_VIEW_BASIC
+        default = node_pb2.NODE_VIEW_FULL if request.read_mask.paths else node_pb2.NODE_VIEW_BASIC
+        self.is_basic = (request.view or default) == node_pb2.NODE_VIEW_BASIC
         self._order = parse_order(request.order_by)
         self._page = page_of(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None

@@ -75,6 +75,7 @@ async def page_of_nodes(
             include_subtree=True,
             filter=selected,
             order_by=order,
+            view=node_pb2.NODE_VIEW_FULL,
             as_of_time=parse_time(query.get("at", "")),
         )
         return await paged(client, request, query, COLUMNS, key=key)

@@ -94,7 +94,7 @@ def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.N
     [
         ("table", [node_pb2.NODE_VIEW_BASIC]),
         ("name", [node_pb2.NODE_VIEW_BASIC]),
-        *((output, [node_pb2.NODE_VIEW_UNSPECIFIED]) for output in ("wide", "csv", "yaml")),
+        *((output, [node_pb2.NODE_VIEW_FULL]) for output in ("wide", "csv", "yaml")),
     ],
 )
 async def test_tables_ask_for_the_basic_view(

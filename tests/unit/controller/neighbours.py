@@ -184,6 +184,8 @@ class Neighbours:
                 )
             for kind in ("Nodes", "Domains", "Policies", "Artifacts", "RoleBindings", "Rollouts"):
                 fields = {"domain": "zone-b", "include_subtree": True, "page_size": 1000}
+                if kind == "Nodes":
+                    fields["view"] = "NODE_VIEW_FULL"
                 reply = await self.as_root(at, f"List{kind}", **fields)
                 listed = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
                 view[f"{kind} at {at}"] = {

@@ -192,8 +192,9 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
         "no nodes; --subtree includes the domains below" if excludes_subtree else "no nodes"
     )
     show = partial(listing.send_list, session, request, given, NODES.columns, empty_note, name)
-    if session.output.format in (Format.TABLE, Format.NAME) and not given["watch"]:
-        request.view = node_pb2.NODE_VIEW_BASIC
+    if not given["watch"]:
+        is_basic = session.output.format in (Format.TABLE, Format.NAME)
+        request.view = node_pb2.NODE_VIEW_BASIC if is_basic else node_pb2.NODE_VIEW_FULL
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 

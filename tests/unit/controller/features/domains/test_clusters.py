@@ -130,7 +130,9 @@ async def test_a_cut_off_member_ages_its_cluster_and_has_a_sync_debt(tmp_path: P
         assert shown_s == found["zone"].as_of_time.seconds < found["c"].as_of_time.seconds - 100
         (node,) = (
             await top.stub.ListNodes(
-                node_pb2.ListNodesRequest(filter="sync_debt > 100s AND sync_debt < 200s")
+                node_pb2.ListNodesRequest(
+                    filter="sync_debt > 100s AND sync_debt < 200s", view=node_pb2.NODE_VIEW_FULL
+                )
             )
         ).nodes
         assert node.connectivity.last_known.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE

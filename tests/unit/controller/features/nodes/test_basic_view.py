@@ -103,3 +103,23 @@ async def test_a_list_shows_changes_that_the_columns_do_not_have_yet(
     ]
     assert [node.actual_state.reported_version for node in reply.nodes] == ["1", "1"]
     assert [values(MessageToDict(node)) for node in reply.nodes] == basic_values(reply.nodes)
+
+
+@pytest.mark.parametrize(
+    ("fields", "tags"),
+    [
+        ({}, []),
+        ({"view": "NODE_VIEW_FULL"}, ["lab"]),
+        ({"read_mask": {"paths": ["spec"]}}, ["lab"]),
+        ({"read_mask": {"paths": ["spec"]}, "view": "NODE_VIEW_BASIC"}, []),
+    ],
+)
+async def test_the_basic_view_is_the_default_without_a_read_mask(
+    root: Controller, fields: dict[str, Any], tags: list[str]
+) -> None:
+    spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["lab"])
+    await root.stub.CreateNode(node_pb2.CreateNodeRequest(spec=spec))
+
+    [node] = (await root.stub.ListNodes(node_pb2.ListNodesRequest(**fields))).nodes
+
+    assert node.spec == node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=tags)

@@ -81,7 +81,7 @@ async def test_a_node_is_read_with_its_whole_drift(drifting: Controller) -> None
 
 
 async def test_lists_show_counts_and_filter_by_drift(drifting: Controller) -> None:
-    reply = await drifting.stub.ListNodes(node_pb2.ListNodesRequest())
+    reply = await drifting.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
     shown = {each.id: each.drift for each in reply.nodes}
     assert {name: each.state for name, each in shown.items()} == {
         "exact": IN_SPEC,

@@ -291,7 +291,7 @@ async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Controller
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n4"))
 
     async def listed(**fields: Any) -> node_pb2.ListNodesResponse:
-        request = node_pb2.ListNodesRequest(as_of_time=then, **fields)
+        request = node_pb2.ListNodesRequest(as_of_time=then, view=node_pb2.NODE_VIEW_FULL, **fields)
         reply: node_pb2.ListNodesResponse = await root.stub.ListNodes(request)
         return reply
 

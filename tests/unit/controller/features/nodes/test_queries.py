@@ -89,7 +89,7 @@ async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(
             for name in names
         )
     )
-    request = node_pb2.ListNodesRequest(order_by="id desc")
+    request = node_pb2.ListNodesRequest(order_by="id desc", view=node_pb2.NODE_VIEW_FULL)
     found: list[str] = []
     while True:
         page = await root.stub.ListNodes(request)
@@ -107,7 +107,7 @@ async def test_lists_show_drift_without_details_as_single_reads_do(root: Control
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
 
-    for node in (await listed(root)).nodes:
+    for node in (await listed(root, view=node_pb2.NODE_VIEW_FULL)).nodes:
         alone = (await root.stub.GetNode(node_pb2.GetNodeRequest(name=node.name))).node.drift
         for field in ("version_drifts", "config_drift", "policy_drift"):
             alone.ClearField(field)

@@ -194,7 +194,8 @@ async def test_lists_leave_out_the_certificates_of_keys(root: Controller) -> Non
     await report(root, "n1", AGENT_KEY, key)
 
     whole = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
-    [listed] = (await root.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
+    request = node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL)
+    [listed] = (await root.stub.ListNodes(request)).nodes
     assert whole.agent_key == key
     key.encryption_key.ClearField("certificates")
     assert listed.agent_key == key

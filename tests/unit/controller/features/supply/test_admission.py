@@ -207,7 +207,9 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
         ("", "9.9", "nodes/n1"),
         ("agent", "8.8", "nodes/n1"),
     ]
-    listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain="global"))
+    listed = await root.stub.ListNodes(
+        node_pb2.ListNodesRequest(domain="global", view=node_pb2.NODE_VIEW_FULL)
+    )
     assert listed.nodes[0].drift.unknown_fields == []
 
     declared = spec(enveloped(builder, provenance()))
