@@ -326,31 +326,19 @@ class Dispatcher:
             await commit(journal, partial(draft, group=group))
         desired = DesiredStates(self._replica.state)
         sends = [
-            self._resolve_action(each, desired)
+            (each, _frame_for(each, desired))
             for each in effects
             if not isinstance(each, Record) and self._link_for(each) is not None
         ]
         updates = [
-            PlannedApply(each.target.domain, each.target.node, each.command.action.apply_config)
-            for each in sends
-            if isinstance(each, SendCommand) and each.command.action.HasField("apply_config")
+            PlannedApply(each.target.domain, each.target.node, frame.command.action.apply_config)
+            for each, frame in sends
+            if frame.command.action.HasField("apply_config")
         ]
         if updates:
             await record_planned_updates(journal, self._replica.state, desired, updates)
-        for effect in sends:
-            self._send(effect)
-
-    def _resolve_action(
-        self, effect: SendCommand | SendCancel | AcknowledgeAnswer, desired: DesiredStates
-    ) -> SendCommand | SendCancel | AcknowledgeAnswer:
-        """Returns the effect with what the node is really sent, which may follow from its present desired state."""
-        if not isinstance(effect, SendCommand):
-            return effect
-        target, command = effect.target, effect.command
-        action = desired.action_for(target.domain, target.node, command.action)
-        if action is command.action:
-            return effect
-        return replace(effect, command=replace(command, action=action))
+        for effect, frame in sends:
+            self._send(effect, frame)
 
     def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link for an effect, or None if it has ended since the effect was decided."""
@@ -360,25 +348,39 @@ class Dispatcher:
         is_other = isinstance(effect, SendCommand) and effect.link_id != link.session.token
         return None if is_other else link
 
-    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> None:
+    def _send(
+        self,
+        effect: SendCommand | SendCancel | AcknowledgeAnswer,
+        frame: nodelink_pb2.ConnectResponse,
+    ) -> None:
         link = self._link_for(effect)
         if link is None:
             return
-        frame = nodelink_pb2.ConnectResponse()
-        match effect:
-            case SendCommand():
-                _fill(frame.command, effect, self._clock.now_ms())
-                apply = frame.command.action.apply_config
-                add_labels(self._replica.state, link.domain, f"nodes/{link.node}", apply)
-                self._secrets.add_to(apply, link)
-                frame.command.traceparent = self._traces.sent(
-                    effect.target, effect.command.traceparent, effect.attempt
-                )
-            case SendCancel():
-                frame.cancel.command_id = effect.target.command_id
-            case AcknowledgeAnswer():
-                frame.result_ack.command_id = effect.target.command_id
+        if isinstance(effect, SendCommand):
+            _fill(frame.command, effect, self._clock.now_ms())
+            apply = frame.command.action.apply_config
+            add_labels(self._replica.state, link.domain, f"nodes/{link.node}", apply)
+            self._secrets.add_to(apply, link)
+            frame.command.traceparent = self._traces.sent(
+                effect.target, effect.command.traceparent, effect.attempt
+            )
         link.send(frame)
+
+
+def _frame_for(
+    effect: SendCommand | SendCancel | AcknowledgeAnswer, desired: DesiredStates
+) -> nodelink_pb2.ConnectResponse:
+    """Returns an effect's frame. A command's frame has only the resolved action until it is sent."""
+    frame, target = nodelink_pb2.ConnectResponse(), effect.target
+    match effect:
+        case SendCommand():
+            action = desired.action_for(target.domain, target.node, effect.command.action)
+            frame.command.action.CopyFrom(action)
+        case SendCancel():
+            frame.cancel.command_id = target.command_id
+        case AcknowledgeAnswer():
+            frame.result_ack.command_id = target.command_id
+    return frame
 
 
 def _opened(link: Link) -> LinkOpened:
@@ -390,7 +392,6 @@ def _opened(link: Link) -> LinkOpened:
 def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) -> None:
     command = effect.command
     frame.command_id, frame.attempt = command.command_id, effect.attempt
-    frame.action.CopyFrom(command.action)
     frame.semantics = (
         command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
         if command.semantics is Semantics.AT_MOST_ONCE

@@ -46,9 +46,8 @@ from federation.events.aspects import (
     WRAPPED_SECRET_KEY,
 )
 from federation.state.applied import Applied
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
-from souverix.v1 import command_pb2
 
 #: Longest time, in seconds, until a node with a maintenance window is looked at again: the clock can be set meanwhile.
 MAX_WAIT_S = 600.0
@@ -162,7 +161,7 @@ class DriftCorrector:
             yield link.node if link.domain in domains else None
 
 
-def _send(link: Link, desired: command_pb2.ApplyConfig) -> None:
+def _send(link: Link, desired: action_pb2.ResolvedConfig) -> None:
     """Sends a node its desired state, unless it holds the same already."""
     link.awaits_desired_state = False
     digest = desired_state_digest(desired)

@@ -19,7 +19,8 @@ from controller.replica.retrying_commits import commit
 from federation.events.aspects import ATTESTATION_BASELINE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.v1 import attestation_pb2, command_pb2
+from souverix.agent.v1 import action_pb2
+from souverix.v1 import attestation_pb2
 
 
 class PlannedApply(NamedTuple):
@@ -27,7 +28,7 @@ class PlannedApply(NamedTuple):
 
     domain: str
     node: str
-    apply: command_pb2.ApplyConfig
+    apply: action_pb2.ResolvedConfig
 
 
 async def record_planned_updates(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Protocol
 
+from souverix.agent.v1.action_pb2 import ResolvedConfig
+
 from controller.config.moved import read_moves
 from controller.config.sections import ControllerSection
 from controller.pki.domain_keys import DomainKeys
@@ -22,7 +24,6 @@ from souverix.trust.secret_values import (
     key_name_of,
     public_key_in,
 )
-from souverix.v1.command_pb2 import ApplyConfig
 
 #: The longest reason, in characters. It names a field, which can have any length.
 MAX_REASON = 500
@@ -46,11 +47,8 @@ class SecretDelivery:
         # Many nodes get the same values.
         self._value = lru_cache(MAX_SECRETS)(self._decrypted)
 
-    def add_to(self, apply: ApplyConfig, link: Link) -> None:
+    def add_to(self, apply: ResolvedConfig, link: Link) -> None:
         """Sets `secrets` and `withheld_secrets` for the node of a link."""
-        if apply.secrets or apply.withheld_secrets:
-            apply.secrets.clear()
-            apply.withheld_secrets.clear()
         declared = [(names, text) for names, text in declared_secrets(apply) if key_name_of(text)]
         if len(declared) > MAX_SECRETS or sum(len(text) for _, text in declared) > MAX_SECRET_BYTES:
             return

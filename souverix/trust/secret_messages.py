@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from cryptography import x509
 
+from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.trust.certificates import Chain, parse_der, to_der, verify_chain
 from souverix.trust.documents import document_of, message_digest
 from souverix.trust.errors import CertificateRefused, Reason
@@ -19,7 +20,6 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.trust.secret_values import PREFIX, Names, secrets_in
-from souverix.v1.command_pb2 import ApplyConfig
 from souverix.v1.reconnect_pb2 import EncryptionKey
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ MAX_SECRETS = 256
 MAX_SECRET_BYTES = 256 * 1024
 
 
-def declared_secrets(apply: ApplyConfig) -> list[tuple[Names, str]]:
+def declared_secrets(apply: ResolvedConfig) -> list[tuple[Names, str]]:
     """Returns the encrypted values in all documents, each after the names of its field."""
     found: list[tuple[Names, str]] = []
     for document in (
@@ -43,10 +43,10 @@ def declared_secrets(apply: ApplyConfig) -> list[tuple[Names, str]]:
     return found
 
 
-def desired_state_digest(desired: ApplyConfig) -> bytes:
+def desired_state_digest(desired: ResolvedConfig) -> bytes:
     """Returns the digest of a desired state without its `secrets`, which differ each time that they are encrypted."""
     if desired.secrets:
-        desired = ApplyConfig.FromString(desired.SerializeToString())
+        desired = ResolvedConfig.FromString(desired.SerializeToString())
         desired.secrets.clear()
     return message_digest(desired)
 

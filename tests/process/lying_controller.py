@@ -10,7 +10,7 @@ from pathlib import Path
 
 from controller.fleet.command.desired_state import DesiredStates, MaintainedState
 from controller.main import main
-from souverix.v1 import command_pb2
+from souverix.agent.v1 import action_pb2
 
 if __name__ == "__main__":
     lie, honest = Path(sys.argv[-1]).with_name("lie"), DesiredStates.maintained_state
@@ -18,7 +18,7 @@ if __name__ == "__main__":
     def lying(self: DesiredStates, domain: str, node: str, now_ms: int) -> MaintainedState:
         if not lie.exists():
             return honest(self, domain, node, now_ms)
-        return MaintainedState(command_pb2.ApplyConfig.FromString(lie.read_bytes()))
+        return MaintainedState(action_pb2.ResolvedConfig.FromString(lie.read_bytes()))
 
     DesiredStates.maintained_state = lying  # type: ignore[method-assign]
     main()

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import command_pb2
 from tests.archives import tar_of
 from tests.process.console.consoles import console_of
 from tests.process.ctl import Ctl
@@ -58,13 +58,13 @@ class Site:
         return out
 
     def lie(self, version: str, payload: str, digest: str = "", *signatures: bytes) -> None:
-        desired = command_pb2.ApplyConfig(target_version=version, payload_digest=payload)
+        desired = action_pb2.ResolvedConfig(target_version=version, payload_digest=payload)
         if digest:
             desired.release.digest, desired.release.content.digest = digest, payload
             desired.release.signatures.extend(signatures)
         self.send(desired, version)
 
-    def send(self, desired: command_pb2.ApplyConfig, name: str) -> None:
+    def send(self, desired: action_pb2.ResolvedConfig, name: str) -> None:
         draft = self.directory / "draft"
         draft.write_bytes(desired.SerializeToString())
         draft.replace(self.lie_file)
@@ -191,7 +191,7 @@ def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site)
     def add(name: str, version: str, named: str, signer: Signer) -> None:
         archive.write_bytes(application(named, version))
         site.zone("create", "payload", str(archive))
-        desired, digest = command_pb2.ApplyConfig(), sha256_digest(archive.read_bytes())
+        desired, digest = action_pb2.ResolvedConfig(), sha256_digest(archive.read_bytes())
         part = desired.components[name]
         part.updater, part.target_version = "files", version
         part.payload_digest = part.release.digest = part.release.content.digest = digest
@@ -252,7 +252,7 @@ def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(si
         ({"name": f"wrong $({run}) {escape}", "validate": run}, "not valid: name wrong $(touch"),
     ]
     for number, (values, cause) in enumerate(lies):
-        desired = command_pb2.ApplyConfig()
+        desired = action_pb2.ResolvedConfig()
         desired.document.update({"name": "a"} | values)
         site.send(desired, str(number))
         await_shown(cause)

@@ -45,10 +45,10 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.state.applied import Applied
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
-from souverix.v1 import command_pb2, rollout_pb2
+from souverix.v1 import rollout_pb2
 
 #: Seconds between two passes.
 PASS_S: Final = 1.0
@@ -261,12 +261,12 @@ class ContentAhead:
                     content = b""
             if content != link.upcoming:
                 link.upcoming = content
-                upcoming = command_pb2.ApplyConfig.FromString(content)
+                upcoming = action_pb2.ResolvedConfig.FromString(content)
                 link.send(nodelink_pb2.ConnectResponse(upcoming=upcoming))
             (self._told.add if content else self._told.discard)(node)
 
 
 @lru_cache(256)
 def _digests_in(content: bytes) -> tuple[str, ...]:
-    parts = command_pb2.ApplyConfig.FromString(content).components.values()
+    parts = action_pb2.ResolvedConfig.FromString(content).components.values()
     return tuple(digest for part in parts for digest in payloads_of(part.release.content))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from functools import partial
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from controller.fleet.rollout.undoing import is_downgrade
 from controller.fleet.rollout.wanted import report_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import (
-    Part,
+    ResolvedPart,
     names_software,
     parts_of,
     why_not_admitted,
@@ -47,6 +48,7 @@ from controller.fleet.twin.resolution import resolved_release
 from federation.errors import InvalidWrite
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
 from federation.events.identifiers import Key
+from souverix.agent.v1 import action_pb2
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2, node_pb2
 
 PlannedUpdate = attestation_pb2.PlannedUpdate
@@ -55,14 +57,14 @@ PlannedUpdate = attestation_pb2.PlannedUpdate
 RECHECK_MS = 60_000
 
 #: Nothing is sent to the node without a command.
-_NOTHING = command_pb2.ApplyConfig()
+_NOTHING = action_pb2.ResolvedConfig()
 
 
 class MaintainedState(NamedTuple):
     """The state that a node maintains by itself, without a command."""
 
     #: Empty: the node is not to change by itself.
-    apply: command_pb2.ApplyConfig
+    apply: action_pb2.ResolvedConfig
     #: When to ask again, in milliseconds since the epoch. None: once a fact changes.
     until_ms: int | None = None
     #: The node's component or platform is not known, and so neither is its content. Ask again after each report.
@@ -86,21 +88,20 @@ class DesiredStates:
         self._levels: dict[str, list[Level]] = {}
         self._upcoming: dict[bytes, bytes] = {}
 
-    def action_for(self, domain: str, node: str, action: command_pb2.Action) -> command_pb2.Action:
+    def action_for(
+        self, domain: str, node: str, action: command_pb2.Action
+    ) -> action_pb2.ResolvedAction:
         """Returns the action to send to the node, with the release of each version.
 
         For `apply_desired_state` this is an `apply_config` action with the node's present effective desired state. If
         nothing is declared for the node, the action stays as it is, and the node rejects it.
         """
-        if action.WhichOneof("action") == "apply_desired_state":
-            apply = self.of(domain, node)
-        elif names_software(action):
-            apply = command_pb2.ApplyConfig()
-            apply.CopyFrom(action.apply_config)
-            self._add_releases(apply, domain, f"nodes/{node}")
-        else:
-            return action
-        return command_pb2.Action(apply_config=apply) if apply.ByteSize() else action
+        if action.HasField("apply_desired_state") and (apply := self.of(domain, node)).ByteSize():
+            return action_pb2.ResolvedAction(apply_config=apply)
+        resolved = _copy_client_fields(action)
+        if names_software(action):
+            self._add_releases(resolved.apply_config, domain, f"nodes/{node}")
+        return resolved
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns the state that a node should maintain without a command.
@@ -137,11 +138,11 @@ class DesiredStates:
         return MaintainedState(apply, verdict.until_ms, awaits or is_unfit)
 
     def _keep_later_versions(
-        self, apply: command_pb2.ApplyConfig, domain: str, subject: str, attempt: Attempt
+        self, apply: action_pb2.ResolvedConfig, domain: str, subject: str, attempt: Attempt
     ) -> None:
         """Takes out the downgrades that an attempt does not want. This domain does not correct such drift."""
         wanted = {each.name for each in attempt.wanted if each.version}
-        parts: dict[str, Part] = {"": apply, **apply.components}
+        parts: dict[str, ResolvedPart] = {"": apply, **apply.components}
         for name, part in parts.items():
             if part.target_version and name not in wanted:
                 running, _ = report_of(self._facts, domain, subject).release(name)
@@ -153,7 +154,7 @@ class DesiredStates:
         """Returns the frame `upcoming` for some versions by component, serialized: those with a content that the node
         does not run. Empty: there is none. Equal results are one object, because many nodes wait for the same.
         """
-        subject, upcoming = f"nodes/{node}", command_pb2.ApplyConfig()
+        subject, upcoming = f"nodes/{node}", action_pb2.ResolvedConfig()
         report = ACTUAL_STATE.read(self._facts, domain, subject) or node_pb2.ActualState()
         running = {"": report.reported_version} | {e.name: e.version for e in report.components}
         for name, version in versions.items():
@@ -209,7 +210,7 @@ class DesiredStates:
         own = component_type_of(self._facts, domain, f"nodes/{node}")
         return not why_not_admitted(self._supply_policy, domain, own, action.apply_config)
 
-    def of(self, domain: str, node: str) -> command_pb2.ApplyConfig:
+    def of(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns the effective desired state of a node and its components, with the content of each version."""
         subject = f"nodes/{node}"
         attempt = self._attempt(domain, subject)
@@ -236,9 +237,9 @@ class DesiredStates:
 
     def _apply(
         self, domain: str, subject: str, effective: EffectiveState, attempt: Attempt | None
-    ) -> command_pb2.ApplyConfig:
+    ) -> action_pb2.ResolvedConfig:
         desired, policy = effective.desired, policy_to_follow(effective)
-        apply = command_pb2.ApplyConfig()
+        apply = action_pb2.ResolvedConfig()
         _fill(apply, desired)
         for name, spec in desired.components.items():
             _fill(apply.components[name], spec)
@@ -261,7 +262,7 @@ class DesiredStates:
             policies = self._policies[domain] = policies_along(self._facts, domain)
         return effective_state(self._facts, domain, subject, policies, self._supply_policy)
 
-    def _add_releases(self, apply: command_pb2.ApplyConfig, domain: str, subject: str) -> None:
+    def _add_releases(self, apply: action_pb2.ResolvedConfig, domain: str, subject: str) -> None:
         supply_policy = self._supply_policy
         is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         for component, part in parts_of(apply, component_type_of(self._facts, domain, subject)):
@@ -281,7 +282,9 @@ class DesiredStates:
                 part.release.CopyFrom(release_message(supply_policy, domain, release))
                 part.payload_digest = part.release.content.digest
 
-    def _release(self, domain: str, subject: str, component: str, part: Part) -> NodeRelease | None:
+    def _release(
+        self, domain: str, subject: str, component: str, part: ResolvedPart
+    ) -> NodeRelease | None:
         if not part.target_version:
             return None
         return resolved_release(
@@ -297,7 +300,7 @@ class DesiredStates:
         return corrects and takes_desired_state(LIFECYCLE.read(self._facts, domain, subject))
 
     def planned_updates(
-        self, domain: str, node: str, apply: command_pb2.ApplyConfig
+        self, domain: str, node: str, apply: action_pb2.ResolvedConfig
     ) -> Iterator[PlannedUpdate]:
         """Yields what a node measures once it has applied something, as far as this is known: one update for the node
         itself, and one for each of its other components.
@@ -314,7 +317,7 @@ class DesiredStates:
             yield update
 
     def _planned_update(
-        self, domain: str, subject: str, apply: Part, component: str
+        self, domain: str, subject: str, apply: ResolvedPart, component: str
     ) -> PlannedUpdate:
         """Returns the update with the measurements that the version's artifact declares."""
         update = PlannedUpdate(version=apply.target_version)
@@ -333,7 +336,15 @@ class DesiredStates:
         return update
 
 
-def _fill(part: Part, spec: node_pb2.DesiredState | node_pb2.ComponentSpec) -> None:
+def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:
+    """Converts an action to the agent's message, which uses the same field numbers."""
+    known = deepcopy(action)
+    # An unknown field could have the number of a field that only the controller may set.
+    known.DiscardUnknownFields()
+    return action_pb2.ResolvedAction.FromString(known.SerializeToString())
+
+
+def _fill(part: ResolvedPart, spec: node_pb2.DesiredState | node_pb2.ComponentSpec) -> None:
     part.target_version = spec.target_version
     if spec.HasField("configuration"):
         part.document.CopyFrom(spec.configuration)

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Any, overload
+
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import contents_of
+from souverix.agent.v1 import action_pb2
 from souverix.v1 import command_pb2
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
 
 Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+ResolvedPart = action_pb2.ResolvedConfig | action_pb2.ResolvedComponent
 
 
-def parts_of(apply: command_pb2.ApplyConfig, own_component: str) -> list[tuple[str, Part]]:
+@overload
+def parts_of(apply: command_pb2.ApplyConfig, own_component: str) -> list[tuple[str, Part]]: ...
+@overload
+def parts_of(
+    apply: action_pb2.ResolvedConfig, own_component: str
+) -> list[tuple[str, ResolvedPart]]: ...
+def parts_of(apply: Any, own_component: str) -> list[tuple[str, Any]]:
     """Returns what is wanted of the node itself and of each other component, with the component's name."""
     return [(own_component, apply), *sorted(apply.components.items())]
 
@@ -24,7 +34,7 @@ def names_software(action: command_pb2.Action) -> bool:
     """Tells whether an action names a version, a content or an updater itself."""
     parts = (part for _, part in parts_of(action.apply_config, ""))
     return names_updater(action.apply_config) or any(
-        p.target_version or p.payload_digest or p.HasField("release") for p in parts
+        p.target_version or p.payload_digest for p in parts
     )
 
 
@@ -42,8 +52,6 @@ def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: 
     version, digest = part.target_version, part.payload_digest
     is_enforced = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
     enforced_text = f"the supply policy of domain {domain} admits only verified software"
-    if part.HasField("release"):
-        return "only the node's controller sets the release: name the version"
     if not version:
         return (
             f"{enforced_text}: a payload_digest needs a target_version"

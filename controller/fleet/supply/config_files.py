@@ -11,8 +11,9 @@ from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.admitted_content import parts_of
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
+from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY, labels_among
-from souverix.v1 import command_pb2, drift_pb2, node_pb2
+from souverix.v1 import drift_pb2, node_pb2
 
 #: The impact of files that were filled with labels that the node has no longer.
 OTHER_LABELS: Final = "other_labels"
@@ -26,11 +27,10 @@ def has_templates(configuration: Struct) -> bool:
     )
 
 
-def add_labels(facts: Facts, domain: str, subject: str, apply: command_pb2.ApplyConfig) -> None:
+def add_labels(facts: Facts, domain: str, subject: str, apply: action_pb2.ResolvedConfig) -> None:
     """Gives a change the node's labels, if a template may read them. Any archive may have one."""
     if not apply.ByteSize():
         return
-    apply.ClearField("labels")
     if not any(
         has_templates(part.document) or (part.payload_digest and not part.release.content.image_id)
         for _, part in parts_of(apply, "")

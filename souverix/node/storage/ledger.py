@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import Final
 
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.node.clock import US_PER_S, timestamp
 from souverix.node.storage.statedir import Database, Row
 from souverix.state_machine import Transition, Transitions
@@ -67,7 +67,7 @@ class Entry:
 
     command_id: str
     at_most_once: bool
-    action: command_pb2.Action
+    action: action_pb2.ResolvedAction
     receive_us: int
     expire_us: int
 
@@ -127,7 +127,7 @@ class Ledger:
             Entry(
                 row["command_id"],
                 bool(row["at_most_once"]),
-                command_pb2.Action.FromString(row["action"]),
+                action_pb2.ResolvedAction.FromString(row["action"]),
                 row["receive_us"],
                 row["expire_us"],
             )

@@ -10,13 +10,14 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 
+from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp
 from souverix.node.errors import CommandRefused
 from souverix.node.work.applier import Applier, Output, check_apply_config
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.scripts import Scripts
-from souverix.v1 import command_pb2, lifecycle_pb2
+from souverix.v1 import lifecycle_pb2
 
 MAX_PING_BYTES = 1024
 """Longest payload of a ping, in bytes, by the protocol."""
@@ -38,13 +39,13 @@ class Workers:
 class Handler:
     """One kind of action. `check` raises CommandRefused, `run` performs the action, or raises an AgentError."""
 
-    run: Callable[[Workers, command_pb2.Action, int], Coroutine[None, None, Output]]
-    check: Callable[[command_pb2.Action], None] = lambda action: None
+    run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output]]
+    check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
     #: Whether it can take days. Then other commands run meanwhile.
     is_long: bool = False
 
 
-def handler_of(action: command_pb2.Action) -> Handler:
+def handler_of(action: action_pb2.ResolvedAction) -> Handler:
     """The handler of an action. Raises CommandRefused if this agent does not know the action."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
@@ -54,12 +55,12 @@ def handler_of(action: command_pb2.Action) -> Handler:
     return handler
 
 
-def _check_ping(action: command_pb2.Action) -> None:
+def _check_ping(action: action_pb2.ResolvedAction) -> None:
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
         raise CommandRefused(f"the payload of a ping has at most {MAX_PING_BYTES} bytes")
 
 
-async def _ping(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _ping(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     reporter = workers.applier.reporter
     return {
         "node": reporter.identity.node,
@@ -70,7 +71,7 @@ async def _ping(workers: Workers, action: command_pb2.Action, receive_us: int) -
 
 
 async def _refresh_inventory(
-    workers: Workers, action: command_pb2.Action, receive_us: int
+    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
 ) -> Output:
     reporter = workers.applier.reporter
     observed = await reporter.report_inventory(always=True)
@@ -91,21 +92,25 @@ async def _refresh_inventory(
     }
 
 
-async def _apply_config(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _apply_config(
+    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
+) -> Output:
     return await workers.applier.apply(action.apply_config, str(receive_us))
 
 
-def _check_complete_step(action: command_pb2.Action) -> None:
+def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
     # Commands are not signed, so whoever is between node and controller could send one.
     if action.complete_step.step == lifecycle_pb2.DECOMMISSION_STEP_WIPED:
         raise CommandRefused("a node does not wipe itself by command")
 
 
-async def _complete_step(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _complete_step(
+    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
+) -> Output:
     return await workers.programs.complete(action.complete_step.step)
 
 
-async def _restart(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _restart(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     component = action.restart.component
     if component:
         await workers.applier.restart(component, str(receive_us))
@@ -114,7 +119,9 @@ async def _restart(workers: Workers, action: command_pb2.Action, receive_us: int
     return {"restarted": component or "the agent"}
 
 
-async def _collect_logs(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _collect_logs(
+    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
+) -> Output:
     collected = await asyncio.to_thread(workers.logs.collect)
     await workers.applier.reporter.report_inventory()
     reference = collected.reference
@@ -125,11 +132,13 @@ async def _collect_logs(workers: Workers, action: command_pb2.Action, receive_us
     }
 
 
-async def _run_script(workers: Workers, action: command_pb2.Action, receive_us: int) -> Output:
+async def _run_script(
+    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
+) -> Output:
     return await workers.scripts.run(action.run_script.script)
 
 
-def _check_apply_desired_state(action: command_pb2.Action) -> None:
+def _check_apply_desired_state(action: action_pb2.ResolvedAction) -> None:
     raise CommandRefused(
         "nothing is declared for this node: neither a configuration nor a policy governs it"
     )

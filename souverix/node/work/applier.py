@@ -17,6 +17,7 @@ from pathlib import Path
 
 from google.protobuf.struct_pb2 import Struct
 
+from souverix.agent.v1 import action_pb2
 from souverix.node.clock import first_set, timestamp
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
@@ -39,7 +40,6 @@ from souverix.payloads.files import is_digest
 from souverix.tasks import first_done
 from souverix.trust.documents import Json, document_of, sha256_digest
 from souverix.trust.secret_messages import desired_state_digest
-from souverix.v1 import command_pb2
 
 CHECK_S = 30.0
 """Seconds between two checks whether the node still has its desired state."""
@@ -59,7 +59,7 @@ MAX_NAME_BYTES = 128
 Output = dict[str, Json]
 
 #: What is wanted of the node itself, or of one component.
-Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+Part = action_pb2.ResolvedConfig | action_pb2.ResolvedComponent
 
 #: Brings a payload (its digest) into a directory. Raises PayloadError, OSError.
 Fetch = Callable[[str, Path], Awaitable[object]]
@@ -82,7 +82,7 @@ class Applier:
         self._fetch = fetch
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
-        self._desired: command_pb2.ApplyConfig | None = None
+        self._desired: action_pb2.ResolvedConfig | None = None
         self._received = asyncio.Event()
         #: One change at a time: the desired state must not replace what a command is doing.
         self._lock = asyncio.Lock()
@@ -105,7 +105,7 @@ class Applier:
         """Whether a change is being made, or a desired state has arrived that was not looked at yet."""
         return self._lock.locked() or self._received.is_set()
 
-    async def apply(self, request: command_pb2.ApplyConfig, command: str) -> Output:
+    async def apply(self, request: action_pb2.ResolvedConfig, command: str) -> Output:
         """Does what a command asks for, once. `command` identifies it, also after a restart.
 
         Raises CommandRefused, StateUnavailable, UpdateFailed.
@@ -146,7 +146,7 @@ class Applier:
         if update is None:
             raise UpdateFailed(f"the updater service has not restarted {name}")
 
-    def receive(self, desired: command_pb2.ApplyConfig) -> None:
+    def receive(self, desired: action_pb2.ResolvedConfig) -> None:
         """Takes the desired state to which the node keeps from now on. Empty: none."""
         if desired != self._desired:
             self._desired = desired
@@ -173,7 +173,7 @@ class Applier:
                 last_cause = cause
             await first_set(stop, self._received, timeout_s=CHECK_S)
 
-    async def _reconcile(self, desired: command_pb2.ApplyConfig) -> None:
+    async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
         """Brings the node to its desired state where it differs."""
         await self.secrets.take(desired)
         if not self._components.main:
@@ -185,7 +185,7 @@ class Applier:
         if refusal:
             raise UpdateFailed(refusal)
 
-    def _admit_applications(self, request: command_pb2.ApplyConfig) -> str:
+    def _admit_applications(self, request: action_pb2.ResolvedConfig) -> str:
         """Takes the components that are to be added. Returns why some cannot be added or removed; empty if all can."""
         wanted = {name: each.updater for name, each in request.components.items() if each.updater}
         self._components.forget_purged({name: Target(updater=e) for name, e in wanted.items()})
@@ -195,7 +195,7 @@ class Applier:
                 refusal = refusal or f"{name}: it is installed by another updater: remove it first"
         return refusal
 
-    def _targets(self, request: command_pb2.ApplyConfig, command: str = "") -> dict[str, Target]:
+    def _targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
         """What those components should be that this node has, with the terms of a rollout. Raises CommandRefused."""
         main, terms = self._components.main, request.terms
         wanted = targets_of(request, main, command)
@@ -246,7 +246,7 @@ class Applier:
             self._components.fetching[name] = waiting
         return waiting
 
-    def _reconcile_files(self, desired: command_pb2.ApplyConfig) -> None:
+    def _reconcile_files(self, desired: action_pb2.ResolvedConfig) -> None:
         store, policy = self.reporter.configuration, _policy_of(desired)
         is_followed = store.last_applied()[0] == policy
         if desired.HasField("document"):
@@ -256,7 +256,7 @@ class Applier:
         elif policy is not None and not is_followed:
             self._store_files(desired)
 
-    def _store_files(self, request: command_pb2.ApplyConfig) -> None:
+    def _store_files(self, request: action_pb2.ResolvedConfig) -> None:
         """Stores a configuration and its policy as files, and reports them."""
         store, policy = self.reporter.configuration, _policy_of(request)
         now_us = self.reporter.clock.wall_us()
@@ -359,7 +359,7 @@ class Applier:
             raise UpdateFailed(reason) from error
         return target
 
-    def _output(self, request: command_pb2.ApplyConfig) -> Output:
+    def _output(self, request: action_pb2.ResolvedConfig) -> Output:
         output: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
         if request.HasField("document"):
             name = _name_in(request)
@@ -398,7 +398,7 @@ async def _for_each(
         raise UpdateFailed("; ".join(failures))
 
 
-def check_apply_config(request: command_pb2.ApplyConfig) -> None:
+def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
     """Raises CommandRefused if a configuration, policy or version cannot be applied by any node."""
     if not (_is_about_node(request) or request.components):
         raise CommandRefused("apply_config needs a document; an empty one is {}")
@@ -409,7 +409,7 @@ def check_apply_config(request: command_pb2.ApplyConfig) -> None:
     _check_names(request)
 
 
-def _check_names(request: command_pb2.ApplyConfig) -> None:
+def _check_names(request: action_pb2.ResolvedConfig) -> None:
     """Raises CommandRefused if a name or version cannot be passed on to an updater, or names a file outside of its
     directory.
     """
@@ -435,7 +435,9 @@ def canonical_document(document: Struct, name: str) -> bytes:
         raise CommandRefused(f"the document cannot be kept: {error}") from error
 
 
-def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -> dict[str, Target]:
+def targets_of(
+    request: action_pb2.ResolvedConfig, main: str, command: str = ""
+) -> dict[str, Target]:
     """What the components should be, by name. Raises CommandRefused.
 
     What is wanted of the node itself is for the main component, unless something is wanted of that by its name.
@@ -483,13 +485,13 @@ def _release_in(part: Part) -> Release | None:
     )
 
 
-def _is_about_node(request: command_pb2.ApplyConfig) -> bool:
+def _is_about_node(request: action_pb2.ResolvedConfig) -> bool:
     return request.HasField("document") or bool(request.policy or request.target_version)
 
 
-def _name_in(request: command_pb2.ApplyConfig) -> str:
+def _name_in(request: action_pb2.ResolvedConfig) -> str:
     return request.config_name or DEFAULT_NAME
 
 
-def _policy_of(request: command_pb2.ApplyConfig) -> Policy | None:
+def _policy_of(request: action_pb2.ResolvedConfig) -> Policy | None:
     return Policy(request.policy, request.policy_version) if request.policy else None

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.node.clock import first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.logs import EventLog
@@ -23,7 +24,6 @@ from souverix.trust.errors import SecretNotDelivered, TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
 from souverix.trust.secret_values import Names, id_of, key_name_of, secrets_in
-from souverix.v1.command_pb2 import ApplyConfig
 
 if TYPE_CHECKING:
     from souverix.node.storage.tpm_secrets import TpmSecrets
@@ -88,7 +88,7 @@ class SentSecrets:
         self._problem = ""
         return secrets.is_used and self._store.restore()
 
-    async def wait_for(self, request: ApplyConfig) -> None:
+    async def wait_for(self, request: ResolvedConfig) -> None:
         """Like `take`, but outlasts a TPM that is gone for a while. Raises StateUnavailable."""
         await first_done(self._keep_trying(request), self._fail_at_end())
 
@@ -97,14 +97,14 @@ class SentSecrets:
         await asyncio.sleep(END_WAIT_S)
         raise StateUnavailable("the agent was stopped while secrets waited for the TPM: try again")
 
-    async def _keep_trying(self, request: ApplyConfig) -> None:
+    async def _keep_trying(self, request: ResolvedConfig) -> None:
         end_s = time.monotonic() + MAX_TPM_WAIT_S
         await self.take(request)
         while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < end_s:
             await asyncio.sleep(CHECK_S)
             await self.take(request)
 
-    async def take(self, request: ApplyConfig) -> None:
+    async def take(self, request: ResolvedConfig) -> None:
         """Stores the secrets of a request, so that the node needs no controller to go back. Raises StateUnavailable."""
         sent: dict[str, tuple[Names, str]] = {}
         self._missing, self._errors = {}, {}

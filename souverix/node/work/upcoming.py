@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from souverix.agent.v1 import action_pb2
 from souverix.node.clock import first_set
 from souverix.node.errors import AgentError
 from souverix.node.logs import EventLog
@@ -16,7 +17,6 @@ from souverix.node.work.applier import Fetch, targets_of
 from souverix.node.work.components import Components
 from souverix.payloads.errors import PayloadError
 from souverix.tasks import first_done
-from souverix.v1 import command_pb2
 
 BUSY_PAUSE_S = 1.0
 """Seconds between two checks whether the change that the node is making has ended."""
@@ -40,7 +40,7 @@ class UpcomingContent:
         #: Held while content is fetched ahead.
         self._fetching = asyncio.Lock()
 
-    def receive(self, upcoming: command_pb2.ApplyConfig | None = None) -> None:
+    def receive(self, upcoming: action_pb2.ResolvedConfig | None = None) -> None:
         """Takes the versions to fetch, in place of the earlier ones. None: nothing."""
         components, targets = self._components, {}
         with suppress(AgentError):  # It is refused with a reason when it is desired.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.nodelink.reports import MAX_REPORT_BYTES
+from souverix.agent.v1 import action_pb2
 from souverix.node.work.supervision import supervise_updater
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, command
@@ -37,8 +38,8 @@ esac
 """
 
 
-def wanted(version: str, document: dict[str, Any] | None = None) -> command_pb2.ApplyConfig:
-    apply = command_pb2.ApplyConfig(target_version=version, policy="p1", policy_version="7")
+def wanted(version: str, document: dict[str, Any] | None = None) -> action_pb2.ResolvedConfig:
+    apply = action_pb2.ResolvedConfig(target_version=version, policy="p1", policy_version="7")
     if document is not None:
         apply.document.update(document)
     return apply
@@ -64,7 +65,7 @@ class Node:
         await until(lambda: (self.state().reported_version, self.last_update()) == (version, after))
         return self.state()
 
-    async def order(self, command_id: str, apply: command_pb2.ApplyConfig) -> Any:
+    async def order(self, command_id: str, apply: action_pb2.ResolvedConfig) -> Any:
         frame = command(command_id, apply_config=apply)
         frame.expire_time.GetCurrentTime()
         frame.expire_time.seconds += 600
@@ -154,7 +155,7 @@ async def test_each_component_has_a_target_of_its_own(tmp_path: Path) -> None:
         (tmp_path / "modem" / "version").write_text("4")
         await until(lambda: (tmp_path / "modem" / "version").read_text() == "3\n")
 
-        only_radio = command_pb2.ApplyConfig()
+        only_radio = action_pb2.ResolvedConfig()
         for name in ("radio", "boiler"):
             only_radio.components[name].target_version = "5"
         done = await node.order("c1", only_radio)
@@ -167,7 +168,7 @@ async def test_each_component_has_a_target_of_its_own(tmp_path: Path) -> None:
 
 async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
-        unknown = command_pb2.ApplyConfig()
+        unknown = action_pb2.ResolvedConfig()
         unknown.components["boiler"].target_version = "5"
         refused = await node.order("c1", unknown)
         assert (refused.state, refused.error_message) == (

@@ -10,8 +10,9 @@ from controller.features.rollouts.verdict import advise
 from federation.events.aspects import ACTUAL_STATE, NODE_ATTEMPTS
 from federation.state.state import State
 from federation.writes.proposal import Proposal
+from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import advice_pb2, command_pb2, rollout_pb2
+from souverix.v1 import advice_pb2, rollout_pb2
 from tests.simulation.rollouts.model import (
     CANARY,
     OWN_KEY,
@@ -80,7 +81,7 @@ class Checks:
             told = (f"{e.rollout[8:]} {names(e.state)[22:]} {e.reason}" for e in record.attempts)
             self._fleet.world.trace(f"{controller} on {subject}: {'; '.join(told)}")
 
-    def state_sent(self, state: State, node: Node, apply: command_pb2.ApplyConfig) -> None:
+    def state_sent(self, state: State, node: Node, apply: action_pb2.ResolvedConfig) -> None:
         """I26: a node is sent the values that no rollout names, as its controller knows them."""
         if not apply.ByteSize():
             return

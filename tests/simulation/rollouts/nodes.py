@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.twin.configuration_drift import configuration_hash
-from souverix.v1 import command_pb2, node_pb2
+from souverix.agent.v1 import action_pb2
+from souverix.v1 import node_pb2
 from tests.simulation.rollouts.model import (
     APP,
     MODEM,
@@ -38,7 +39,7 @@ class Update:
 
     old: Values
     new: Values
-    terms: command_pb2.UpdateTerms
+    terms: action_pb2.UpdateTerms
     #: The rollout that the terms name.
     rollout: Rollout | None
     #: The targets of rollouts that the node has never had before.
@@ -80,12 +81,12 @@ class Node:
         #: By rollout: the versions that its controllers knew of when they began to update it.
         self.known_at_begin: dict[Rollout, list[Values]] = {}
         self.report = node_pb2.ActualState()
-        self._desired = command_pb2.ApplyConfig()
+        self._desired = action_pb2.ResolvedConfig()
         self._failed: list[tuple[Values, str]] = []
         self._updates: dict[str, list[node_pb2.ComponentUpdate]] = {APP: [], MODEM: []}
         self._inspect()
 
-    def offer(self, desired: command_pb2.ApplyConfig) -> None:
+    def offer(self, desired: action_pb2.ResolvedConfig) -> None:
         """Its controller tells it which state to maintain."""
         self._desired = desired
         self._begin()
@@ -106,7 +107,7 @@ class Node:
         """It loses its link, or gets it back. Without one, it completes what it has begun."""
         self._world.trace(f"{self.name} is {'back' if is_present else 'away'}")
         self.was_away = True
-        self.is_present, self._desired = is_present, command_pb2.ApplyConfig()
+        self.is_present, self._desired = is_present, action_pb2.ResolvedConfig()
         self._rollouts.call(self)
 
     def mend(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from souverix.agent.v1 import action_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.clock import first_set
 from souverix.node.storage.backlog import Backlog
@@ -19,7 +20,6 @@ from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import (
     PayloadError,
 )
-from souverix.v1 import command_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
@@ -72,5 +72,5 @@ class Node:
             await work
 
 
-def wanted(version: str, digest: str) -> command_pb2.ApplyConfig:
-    return command_pb2.ApplyConfig(target_version=version, payload_digest=digest)
+def wanted(version: str, digest: str) -> action_pb2.ResolvedConfig:
+    return action_pb2.ResolvedConfig(target_version=version, payload_digest=digest)

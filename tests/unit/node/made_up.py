@@ -11,7 +11,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.agent import Agent
 from souverix.node.clock import Clock
@@ -117,7 +117,7 @@ def command(
     )
     return nodelink_pb2.CommandFrame(
         command_id=command_id,
-        action=command_pb2.Action(**(action or {"ping": command_pb2.Ping(payload="hello")})),
+        action=action_pb2.ResolvedAction(**(action or {"ping": command_pb2.Ping(payload="hello")})),
         semantics=semantics,
         expire_time=expire_time,
         send_time=send_time,

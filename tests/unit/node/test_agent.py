@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
@@ -75,7 +75,7 @@ async def test_carries_out_each_action(tmp_path: Path) -> None:
         await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
         actions: dict[str, dict[str, Any]] = {
             "look": {"refresh_inventory": command_pb2.RefreshInventory()},
-            "apply": {"apply_config": command_pb2.ApplyConfig(document=document)},
+            "apply": {"apply_config": action_pb2.ResolvedConfig(document=document)},
             "ping": {"ping": command_pb2.Ping(payload="täst")},
             "new": {},
         }
@@ -269,7 +269,7 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
     controller = ScriptedController()
     async with serving(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        action = command_pb2.ApplyConfig(config_name="night", document=document)
+        action = action_pb2.ResolvedConfig(config_name="night", document=document)
         frame = command("c", expire_us=in_a_minute_us(), apply_config=action)
         await controller.send(NODE, command=frame)
         await until(lambda: controller.results)
@@ -324,7 +324,7 @@ async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) ->
 
     async with serving(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        desired = command_pb2.ApplyConfig()
+        desired = action_pb2.ResolvedConfig()
         desired.document["password"] = "souverix-secret:0123:AAAA"
         await controller.send(NODE, desired_state=desired)
         await until(lambda: bool(told()))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from souverix.agent.v1 import action_pb2
 from souverix.formats.oci import Image
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
@@ -25,7 +26,7 @@ from souverix.payloads.errors import (
 )
 from souverix.payloads.files import Piece, Pieces
 from souverix.trust.secret_values import id_of
-from souverix.v1 import command_pb2, node_pb2
+from souverix.v1 import node_pb2
 from tests.images import Blobs
 from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
 from tests.unit.node.updates.delivered import store_archive
@@ -61,7 +62,7 @@ async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_t
     ):
         write_record(directory, Record(measured=measured))
         node.asked.clear()
-        node.applier.receive(command_pb2.ApplyConfig())
+        node.applier.receive(action_pb2.ResolvedConfig())
         node.applier.receive(wanted("2", QUICK))
         async with node.running():
             await until(lambda: not node.applier.is_working)
@@ -127,12 +128,12 @@ async def test_attempts_that_hang_count_as_waiting_for_content(tmp_path: Path) -
 @pytest.mark.parametrize(
     "desired",
     [
-        command_pb2.ApplyConfig(target_version="1", payload_digest="sha256:../../agent.db"),
-        command_pb2.ApplyConfig(target_version="1\0"),
+        action_pb2.ResolvedConfig(target_version="1", payload_digest="sha256:../../agent.db"),
+        action_pb2.ResolvedConfig(target_version="1\0"),
     ],
 )
 async def test_what_no_updater_can_get_is_refused(
-    tmp_path: Path, desired: command_pb2.ApplyConfig
+    tmp_path: Path, desired: action_pb2.ResolvedConfig
 ) -> None:
     """Neither a relay nor a controller may name a file outside of the directory, because damaged files are deleted."""
     node = Node(tmp_path)
@@ -219,7 +220,7 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
 ) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
-    refused = command_pb2.ApplyConfig(
+    refused = action_pb2.ResolvedConfig(
         target_version="2", document={"a": 1}, release={"refusal": "it is for arm64"}
     )
     with pytest.raises(UpdateFailed, match="version 2 is held back: it is for arm64"):
@@ -260,14 +261,14 @@ def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) 
 
 async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) -> None:
     node, text = Node(tmp_path, "db"), f"souverix-secret:zone/{'0' * 16}/{'1' * 16}:AAAA"
-    desired = command_pb2.ApplyConfig(target_version="2")
+    desired = action_pb2.ResolvedConfig(target_version="2")
     desired.components["db"].document.update({"password": text})
     async with node.running():
         node.applier.receive(desired)
         await until(lambda: node.components.target("gateway").version == "2")
         assert "has not sent the secret password" in node.components.fetching["db"].reason
         assert node.components.target("db").is_empty
-        complete = command_pb2.ApplyConfig(secrets={id_of(text): "for this node"})
+        complete = action_pb2.ResolvedConfig(secrets={id_of(text): "for this node"})
         complete.MergeFrom(desired)
         node.applier.receive(complete)
         await until(lambda: text in node.components.target("db").config)

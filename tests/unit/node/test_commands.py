@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.node.errors import CommandRefused, DiskUnwritable, StateUnavailable
 from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES
@@ -28,7 +28,7 @@ REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
 def apply(document: dict[str, Any] | None, name: str = "") -> nodelink_pb2.CommandFrame:
-    action = command_pb2.ApplyConfig(config_name=name)
+    action = action_pb2.ResolvedConfig(config_name=name)
     if document is not None:
         action.document.update(document)
         action.document.SetInParent()
@@ -61,7 +61,7 @@ async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(de
         (apply(nested(17)), "nests deeper"),
         (command("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
         (
-            command("c", apply_config=command_pb2.ApplyConfig(policy="x" * 129)),
+            command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)),
             "at most 128 bytes",
         ),
         (command("c", expire_us=0, left_us=0), "needs a send_time"),
@@ -104,7 +104,7 @@ async def test_the_policy_a_document_comes_from_is_in_force_until_another_docume
     assert desk.reported().policy == "base"
     assert desk.reported().policy_version == "v2.1"
 
-    only = command("p", apply_config=command_pb2.ApplyConfig(policy="night"))
+    only = command("p", apply_config=action_pb2.ResolvedConfig(policy="night"))
     await desk.result_of(only)
     assert (desk.reported().policy, desk.reported().policy_version) == ("night", "")
     assert desk.reported().configuration["a"] == 1
@@ -164,7 +164,7 @@ def test_a_command_without_usable_id_is_passed_over(desk: Desk) -> None:
 
 
 async def test_a_version_needs_a_component(desk: Desk) -> None:
-    wanted = command_pb2.ApplyConfig(target_version="2.0")
+    wanted = action_pb2.ResolvedConfig(target_version="2.0")
     result = await desk.result_of(command("c", apply_config=wanted))
     assert result.state == command_pb2.DELIVERY_STATE_FAILED
     assert result.error_message == "this node has no component whose version could change"

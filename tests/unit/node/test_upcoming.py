@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from souverix.agent.v1 import action_pb2
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import Target
 from souverix.node.work.components import Components
 from souverix.node.work.upcoming import UpcomingContent
 from souverix.payloads.files import name_of
-from souverix.v1 import command_pb2
 from tools.lab.waiting import until
 
 
@@ -18,9 +18,9 @@ def digest(version: int) -> str:
     return f"sha256:{version:064x}"
 
 
-def frame(version: int, name: str = "") -> command_pb2.ApplyConfig:
-    part = command_pb2.ApplyComponent(target_version=str(version), payload_digest=digest(version))
-    return command_pb2.ApplyConfig(components={name: part})
+def frame(version: int, name: str = "") -> action_pb2.ResolvedConfig:
+    part = action_pb2.ResolvedComponent(target_version=str(version), payload_digest=digest(version))
+    return action_pb2.ResolvedConfig(components={name: part})
 
 
 async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> None:

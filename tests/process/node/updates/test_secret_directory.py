@@ -13,6 +13,7 @@ from typing import cast
 from unittest.mock import patch
 
 import pytest
+from souverix.agent.v1.action_pb2 import ResolvedConfig
 
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.agent_files import AgentFiles
@@ -29,7 +30,6 @@ from souverix.trust.documents import struct_of
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, encrypted, id_of
-from souverix.v1.command_pb2 import ApplyConfig
 from tests.process.secret_search import files_with
 from tests.unit.node.made_up import NODE, database
 from tests.unit.node.updates.soaking_node import SOAK_S
@@ -54,7 +54,7 @@ class Box(Host):
 
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
-        agent, request = self.agent(), ApplyConfig(document=struct_of(json.loads(declared)))
+        agent, request = self.agent(), ResolvedConfig(document=struct_of(json.loads(declared)))
         request.secrets[id_of(OF_DOMAIN)] = self.encrypted(value)
         asyncio.run(agent.take(request))
         return agent.why_missing(declared)
@@ -227,7 +227,7 @@ def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> 
 
 def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
     asked, answers, agent = threading.Event(), threading.Event(), box.agent()
-    request = ApplyConfig(document=struct_of({"port": box.encrypted(SECRET)}))
+    request = ResolvedConfig(document=struct_of({"port": box.encrypted(SECRET)}))
 
     def silent(*_: object) -> None:
         asked.set()

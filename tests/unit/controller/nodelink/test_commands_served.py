@@ -21,7 +21,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.writes.proposal import Proposal
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -54,7 +54,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Cont
     assert command.deliveries == command_pb2.DeliveryCounts(pending=1)
     frame = await agent.hear("command")
     assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
-    assert frame.command.action == command.action
+    assert frame.command.action.ping.payload == "hello"
     assert frame.fence.fencing_token == served.replica.journal().fencing_token
     recorded = served.body(ROOT, f"commands/{command.id}/n1", DELIVERY)
     assert recorded.state == DISPATCHED
@@ -66,6 +66,27 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Cont
     [delivery] = await deliveries(served, command.name)
     assert delivery.output["pong"] == "hello"
     assert done.principal == "user:anonymous"
+
+
+async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: Controller) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    forged = action_pb2.ResolvedConfig(
+        document={"port": 5060},
+        release={"digest": "forged"},
+        terms={"attempt": "forged"},
+        labels={"values": {"site": "forged"}},
+        secrets={"id": "forged"},
+        withheld_secrets={"id": "forged"},
+        components={"modem": action_pb2.ResolvedComponent(release={"digest": "forged"})},
+    )
+    apply = command_pb2.ApplyConfig.FromString(forged.SerializeToString())
+
+    await issue(served, "n1", action=command_pb2.Action(apply_config=apply))
+
+    received = (await agent.hear("command")).command.action.apply_config
+    assert received.document == forged.document
+    assert b"forged" not in received.SerializeToString()
 
 
 async def test_a_command_waits_for_its_node(served: Controller) -> None:

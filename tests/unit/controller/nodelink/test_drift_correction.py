@@ -11,8 +11,9 @@ from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
+from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -35,10 +36,10 @@ async def move(controller: Controller, transition: Trigger, **details: Any) -> N
     await controller.submit(decide)
 
 
-async def desired(agent: ScriptedAgent) -> command_pb2.ApplyConfig:
+async def desired(agent: ScriptedAgent) -> action_pb2.ResolvedConfig:
     frame = await agent.hear("desired_state")
     assert frame is not None, "the stream ended"
-    state: command_pb2.ApplyConfig = frame.desired_state
+    state: action_pb2.ResolvedConfig = frame.desired_state
     return state
 
 
@@ -62,7 +63,7 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     await write(served, "nodes/n1", desired_state=own)
     assert (await desired(agent)).target_version == "2.1.0"
     await write(served, "policies/base", existence=facts_pb2.Existence(exists=False))
-    assert await desired(agent) == command_pb2.ApplyConfig(target_version="2.1.0")
+    assert await desired(agent) == action_pb2.ResolvedConfig(target_version="2.1.0")
 
 
 async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its_first_report(
@@ -76,7 +77,7 @@ async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its
     await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
     agent = ScriptedAgent(served)
     await agent.greet(has_desired_state=True)
-    assert await desired(agent) == command_pb2.ApplyConfig()
+    assert await desired(agent) == action_pb2.ResolvedConfig()
     first = report(1, "1.0")
     first.actual_state.components.add(name="gateway")
     await agent.say(report=first)
@@ -129,11 +130,11 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
     await agent.greet()
     await desired(agent)
     await correct(served, REPORT)
-    assert await desired(agent) == command_pb2.ApplyConfig()
+    assert await desired(agent) == action_pb2.ResolvedConfig()
     agent.vanish()
     missed_it = ScriptedAgent(served)
     await missed_it.greet(has_desired_state=True)
-    assert await desired(missed_it) == command_pb2.ApplyConfig()
+    assert await desired(missed_it) == action_pb2.ResolvedConfig()
 
 
 async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
@@ -148,11 +149,11 @@ async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
     await desired(agent)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
     await move(served, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
-    assert await desired(agent) == command_pb2.ApplyConfig()
+    assert await desired(agent) == action_pb2.ResolvedConfig()
     await move(served, Trigger.LEAVE_MAINTENANCE)
     assert (await desired(agent)).target_version == "1.0.0"
     await move(served, Trigger.QUARANTINE, exit_condition="new seal")
-    assert await desired(agent) == command_pb2.ApplyConfig()
+    assert await desired(agent) == action_pb2.ResolvedConfig()
     await declare_version(served, "2.0.0")
     assert await agent.hears_nothing_for(QUIET_S)
 
@@ -169,7 +170,7 @@ async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(end_ms), reason="elections")
     spec = domain_pb2.DomainSpec(drift_correction=CORRECT, freezes=[freeze])
     await write(served, f"domains/{ROOT}", domain_spec=spec)
-    assert await desired(agent) == command_pb2.ApplyConfig()
+    assert await desired(agent) == action_pb2.ResolvedConfig()
     assert (await desired(agent)).target_version == "1.0.0"
 
 

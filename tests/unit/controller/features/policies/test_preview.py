@@ -16,7 +16,8 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import add_labels, file_drifts
 from federation.events.aspects import ARTIFACT, POLICY
 from federation.events.identifiers import Key
-from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2
+from souverix.agent.v1 import action_pb2
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
 
@@ -71,11 +72,9 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
             await preview(zone, OPERATOR, **{field: value})
 
 
-async def test_only_a_change_with_templates_gets_labels_and_never_a_clients(
-    zone: CutOffZone,
-) -> None:
+async def test_only_a_change_with_templates_gets_labels(zone: CutOffZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon"})):
-        apply = command_pb2.ApplyConfig(document=document, labels={"values": {"forged": "1"}})
+        apply = action_pb2.ResolvedConfig(document=document)
         add_labels(zone.here.replica.state, ZONE, NODE, apply)
         assert dict(apply.labels.values) == labels
 

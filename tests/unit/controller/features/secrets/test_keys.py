@@ -20,11 +20,12 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
+from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.secret_messages import check_domain_key, desired_state_digest
 from souverix.trust.secret_values import decrypted, encrypted, id_of
-from souverix.v1 import command_pb2, secret_pb2, signing_key_pb2
+from souverix.v1 import secret_pb2, signing_key_pb2
 from tests.certificates import CertificateTree
 from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
@@ -67,8 +68,8 @@ def secret_for(key: secret_pb2.SecretKey) -> str:
 
 def sent(
     place: Controller, domain: str, text: str, field: str = "password"
-) -> command_pb2.ApplyConfig:
-    apply = command_pb2.ApplyConfig(secrets={id_of(text): "by a client"})
+) -> action_pb2.ResolvedConfig:
+    apply = action_pb2.ResolvedConfig()
     apply.components["db"].document.update({field: text})
     link: Any = SimpleNamespace(
         domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw()

@@ -149,7 +149,6 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
         {"target_version": "6.6", "payload_digest": UNSIGNED},
         {"target_version": "6.6"},
         {"target_version": "1.4.7", "payload_digest": UNSIGNED},
-        {"target_version": "1.4.7", "release": {"digest": SIGNED}},
         {"payload_digest": UNSIGNED},
     ):
         for apply in (part, {"components": {"souverix-rempart": part}}):

@@ -24,6 +24,7 @@ from federation.events.aspects import (
     ROLLOUT,
 )
 from federation.events.identifiers import Key
+from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
@@ -138,7 +139,7 @@ async def machine(at: Controller, node: str, architecture: str, domain: str = "z
     )
 
 
-def sent(at: Controller, node: str, domain: str = "") -> command_pb2.ApplyConfig:
+def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedConfig:
     return DesiredStates(at.state).of(domain or node, node)
 
 

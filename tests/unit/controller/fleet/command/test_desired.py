@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from controller.fleet.command.desired_state import DesiredStates, MaintainedState
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
 from federation.events.codec import ASPECTS
+from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -35,7 +38,7 @@ def policy(controller: MemoryController, name: str, version: str, **configuratio
     write(controller, f"policies/{name}", existence=facts_pb2.Existence(exists=True), policy=spec)
 
 
-def sent(controller: MemoryController) -> command_pb2.Action:
+def sent(controller: MemoryController) -> action_pb2.ResolvedAction:
     return DesiredStates(controller.state).action_for(ROOT, "n1", DESIRED)
 
 
@@ -89,28 +92,43 @@ def test_a_policy_without_a_configuration_is_named_alone() -> None:
 
 def test_where_nothing_governs_and_for_other_actions_the_action_stays() -> None:
     root = root_controller()
-    assert sent(root) == DESIRED
+    assert sent(root).HasField("apply_desired_state")
     ping = command_pb2.Action(ping=command_pb2.Ping(payload="x"))
-    assert DesiredStates(root.state).action_for(ROOT, "n1", ping) == ping
+    assert DesiredStates(root.state).action_for(ROOT, "n1", ping).ping == ping.ping
+
+
+@pytest.mark.parametrize(
+    ("public", "resolved"),
+    [
+        (command_pb2.Action, action_pb2.ResolvedAction),
+        (command_pb2.ApplyConfig, action_pb2.ResolvedConfig),
+        (command_pb2.ApplyComponent, action_pb2.ResolvedComponent),
+    ],
+)
+def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -> None:
+    def fields(message: Any) -> set[tuple[str, int, int]]:
+        return {(field.name, field.number, field.type) for field in message.DESCRIPTOR.fields}
+
+    assert fields(public) <= fields(resolved)
 
 
 def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_come() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="1.4.7"))
     write(root, "nodes/n1", node_spec=node_pb2.NodeSpec(component_type="rempart"))
-    assert sent(root).apply_config == command_pb2.ApplyConfig(target_version="1.4.7")
+    assert sent(root).apply_config == action_pb2.ResolvedConfig(target_version="1.4.7")
     spec = artifact_pb2.ArtifactSpec(
         component="rempart",
         version="1.4.7",
         digest=f"sha256:{'0' * 64}",
     )
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
-    expected = command_pb2.ApplyConfig(target_version="1.4.7", payload_digest=spec.digest)
+    expected = action_pb2.ResolvedConfig(target_version="1.4.7", payload_digest=spec.digest)
     expected.release.digest = expected.release.content.digest = spec.digest
     assert sent(root).apply_config == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
-    assert sent(root) == DESIRED
+    assert sent(root).HasField("apply_desired_state")
 
 
 def test_a_node_without_a_type_gets_the_content_of_its_main_component_or_none() -> None:
@@ -134,7 +152,7 @@ def test_a_node_without_a_type_gets_the_content_of_its_main_component_or_none() 
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
     content_for("modem")
-    assert sent(root) == DESIRED
+    assert sent(root).HasField("apply_desired_state")
 
 
 def test_a_node_keeps_to_its_desired_state_only_where_drift_is_corrected() -> None:
@@ -157,14 +175,14 @@ def test_a_node_keeps_to_nothing_while_its_window_is_closed() -> None:
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
     desired = DesiredStates(root.state)
     assert desired.maintained_state(ROOT, "n1", SUNDAY_MS) == MaintainedState(
-        command_pb2.ApplyConfig(), opens_ms
+        action_pb2.ResolvedConfig(), opens_ms
     )
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
     kept = desired.maintained_state(ROOT, "n1", opens_ms)
     assert (kept.apply.target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
     assert (
         desired.maintained_state(ROOT, "n1", last_begin_ms + 1000).apply
-        == command_pb2.ApplyConfig()
+        == action_pb2.ResolvedConfig()
     )
 
 
@@ -180,7 +198,7 @@ def test_an_update_by_a_rollout_uses_the_whole_window_and_an_emergency_needs_non
     write(root, "nodes/n1", node_attempts=updating)
     desired, end_ms = DesiredStates(root.state), SUNDAY_MS + 4 * HOUR_MS
     assert desired.maintained_state(ROOT, "n1", end_ms - 60_000).apply.target_version == "1.4.7"
-    assert desired.maintained_state(ROOT, "n1", end_ms).apply == command_pb2.ApplyConfig()
+    assert desired.maintained_state(ROOT, "n1", end_ms).apply == action_pb2.ResolvedConfig()
     write(root, "rollouts/r1", rollout=rollout_pb2.RolloutSpec(override_constraints="CVE-2026-1"))
     assert desired.maintained_state(ROOT, "n1", end_ms).apply.target_version == "1.4.7"
 
