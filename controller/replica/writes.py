@@ -17,6 +17,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
 from controller.fleet.audit.entries import audit_drafts, audit_in_each
+from controller.fleet.audit.names import name_of
 from controller.fleet.twin.freshness import Reach
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
@@ -29,7 +30,8 @@ from federation.errors import (
     RequestIdReused,
 )
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B
+from federation.events.identifiers import Aspect, B, Key
+from federation.events.merge import conflict_id_of
 from federation.rules.authority import Placement, WriteDecision
 from federation.state.requests import request_digest
 from federation.state.state import State
@@ -137,6 +139,7 @@ class _Decision(NamedTuple):
     repeated: bool = False
     unconfirmed: bool = False
     positions: tuple[Position, ...] = ()
+    closed_conflicts: tuple[receipt_pb2.ClosedConflict, ...] = ()
 
 
 class Writer:
@@ -282,18 +285,20 @@ class Writer:
             proposal, call.caller.principal, unconfirmed, call.request_id, digest
         )
         call.decide(context)
+        drafts = proposal.drafts_since(mark)
+        closed = tuple(_closed_conflict(s.domain, write) for s, write in drafts if write.resolves)
         # Only the last sequence number of each stream is needed: it covers those before it.
-        positions = tuple({s: write.sequence for s, write in proposal.drafts_since(mark)}.items())
+        positions = tuple({s: write.sequence for s, write in drafts}.items())
         if call.validate_only:
             proposal.revert(mark)
-            return _Decision(unconfirmed=unconfirmed)
+            return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed)
         if positions:
             record = call.caller.audit_record(call.method, call.request)
             record.resource, record.request_id = call.resource, call.request_id
             if unconfirmed:
                 record.reason = "UNCONFIRMED"
             audit_drafts(proposal, mark, record, call.domain)
-        return _Decision(unconfirmed=unconfirmed, positions=positions)
+        return _Decision(unconfirmed=unconfirmed, positions=positions, closed_conflicts=closed)
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
         table = self._state.authority
@@ -350,7 +355,9 @@ class Writer:
         offset: int | None,
         levels: Sequence[str],
     ) -> receipt_pb2.WriteReceipt:
-        receipt = receipt_pb2.WriteReceipt(unconfirmed=decision.unconfirmed)
+        receipt = receipt_pb2.WriteReceipt(
+            unconfirmed=decision.unconfirmed, closed_conflicts=decision.closed_conflicts
+        )
         if call.validate_only and not decision.repeated:
             return receipt
         receipt.domain = call.domain
@@ -371,6 +378,13 @@ class Writer:
         """Returns this controller's domain, then its ancestors up to the root."""
         path = self._state.authority.path_of(self._own_domain)
         return list(reversed(path)) if path else [self._own_domain]
+
+
+def _closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:
+    conflict_id = conflict_id_of(Key(domain, write.subject, write.aspect), write.resolves)
+    return receipt_pb2.ClosedConflict(
+        name=f"conflicts/{conflict_id}", resource=name_of(domain, write.subject)
+    )
 
 
 def fill_positions(receipt: receipt_pb2.WriteReceipt, positions: Sequence[Position]) -> None:

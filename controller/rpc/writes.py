@@ -20,6 +20,7 @@ from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_bound
 from federation.errors import AuthorityError, WrongState
 from federation.state.state import State
+from souverix.v1.receipt_pb2 import WriteReceipt
 
 
 async def write(
@@ -40,8 +41,8 @@ async def write(
 
     `show` fills the response from the facts
     after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
-    has no receipt. Without `needs_authority`, the write is made here, whoever is the master-of-record. `resource` is
-    named in the audit log.
+    has no receipt, except to name conflicts that the write would close. Without `needs_authority`, the write is made
+    here, whoever is the master-of-record. `resource` is named in the audit log.
 
     Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
     """
@@ -82,11 +83,20 @@ async def write(
         return reply
     if not previewed:
         show(replica.state, reply)
-    if not request.validate_only:
-        # The reply of a batch has a receipt for each item.
-        for written in getattr(reply, "results", (reply,)):
-            written.receipt.CopyFrom(result.receipt)
+    _add_receipts(reply, result.receipt, is_preview=request.validate_only)
     return reply
+
+
+def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> None:
+    """Copies a receipt into a reply, or into each item of a batch. An item lists only the conflicts that it closes."""
+    closed = list(receipt.closed_conflicts)
+    receipt.ClearField("closed_conflicts")
+    for written in getattr(reply, "results", (reply,)):
+        if not is_preview:
+            written.receipt.CopyFrom(receipt)
+        for conflict in closed:
+            if written is reply or conflict.resource == written.name:
+                written.receipt.closed_conflicts.append(conflict)
 
 
 async def _execute(

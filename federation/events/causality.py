@@ -41,3 +41,11 @@ def join(seen: Iterable[tuple[Context, Dot]]) -> Context:
             if highest.get(origin, 0) < sequence:
                 highest[origin] = sequence
     return tuple(sorted(Dot(origin, sequence) for origin, sequence in highest.items()))  # type: ignore[arg-type]
+
+
+def meet(left: Context, right: Context) -> Context:
+    """Returns the context of the events that both writers had seen."""
+    seen = dict(right)
+    return tuple(
+        Dot(origin, min(number, seen[origin])) for origin, number in left if origin in seen
+    )

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import fields
 from typing import Any, TypeVar
 
+from souverix.cli.output.output import Output
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.client import Client, Context, WaitedTooLong
 from souverix.client.client import Unary
@@ -34,15 +35,34 @@ def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
     return values
 
 
+def conflict_notices(request: Any, reply: Any) -> list[str]:
+    """Returns a notice for each open conflict that a write closes, or would close, as a side effect."""
+    if not hasattr(reply, "receipt"):
+        return []
+    verb = "closed" if reply.receipt.domain else "would close"
+    return [
+        f"this write {verb} conflict {each.name.removeprefix('conflicts/')} of {each.resource}, without merging the"
+        " losing side's changes"
+        for each in reply.receipt.closed_conflicts
+        if each.name != getattr(request, "name", "")
+    ]
+
+
 class Connection(Client):
-    """The client of a run, which remembers a write that was not durable in time."""
+    """The client of a run. It warns of closed conflicts, and remembers a write that was not durable in time."""
 
     #: The first write that did not become durable in time at the domain for which the caller waited.
     late_write: WaitedTooLong | None = None
 
+    def __init__(self, context: Context, output: Output) -> None:
+        super().__init__(context, output.note)
+        self._output = output
+
     def call(self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
         """See `Client.call`."""
         reply = super().call(request)
+        for notice in conflict_notices(request, reply):
+            self._output.warn(notice)
         durable_at = getattr(request, "durable_at", "")
         receipt: Any = getattr(reply, "receipt", None)
         # A write that was only validated has a receipt without a domain.

@@ -54,7 +54,7 @@ class Session:
         """The connection for all calls. Raises BadInput if the options are missing or invalid."""
         context = self.context
         renew_if_due(context, self.output.note)
-        return Connection(context, self.output.note)
+        return Connection(context, self.output)
 
     def reconnect(self) -> None:
         """Makes the next call connect again, with the certificate as it is then."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import html
+import re
+
 import httpx
 
 from souverix.client import AsyncClient, Context
@@ -14,8 +17,11 @@ from tests.fleet.fleet import ADMIN, Fleet
 _RENDERER = Renderer()
 
 
-def console_page(fleet: Fleet, path: str) -> httpx.Response:
-    """Returns a page of the root controller's console, as the administrator sees it."""
+def console_page(fleet: Fleet, path: str, *submissions: dict[str, str]) -> httpx.Response:
+    """Returns a page of the root controller's console, as the administrator sees it.
+
+    Each of `submissions` fills in fields of the form on the current page, and submits it.
+    """
 
     async def get() -> httpx.Response:
         context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(ADMIN)))
@@ -25,6 +31,11 @@ def console_page(fleet: Fleet, path: str) -> httpx.Response:
                 transport=httpx.ASGITransport(app), base_url="http://127.0.0.1"
             ) as browser:
                 await browser.get("/?key=key")
-                return await browser.get(path, follow_redirects=True)
+                page = await browser.get(path, follow_redirects=True)
+                for typed in submissions:
+                    fields = re.findall(r' name="([^"]+)"[^>]* value="([^"]*)"', page.text)
+                    form = {name: html.unescape(value) for name, value in fields} | typed
+                    page = await browser.post(page.url.path, data=form, follow_redirects=True)
+                return page
 
     return fleet.clock.run(get())

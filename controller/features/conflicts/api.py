@@ -1,4 +1,4 @@
-"""Conflicts for operators: lists and watches them, and restores a losing value."""
+"""Conflicts for operators: lists and watches them, restores a losing value, and merges values."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from google.protobuf import json_format
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
+from controller.features.conflicts.comparison import compare, resource_obstacle
 from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import id_in_name
@@ -22,6 +23,7 @@ from controller.rpc.paging import listed
 from controller.rpc.past import conflicts_at, past_time_ms
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import Part
+from controller.rpc.template_checks import check_templates
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
@@ -75,9 +77,11 @@ class ConflictService(Part):
     async def get_conflict(
         self, request: conflict_pb2.GetConflictRequest, caller: Caller
     ) -> conflict_pb2.GetConflictResponse:
-        """Returns one conflict."""
-        conflict = conflict_message(self._state, self._recorded(request.name)[0])
-        return conflict_pb2.GetConflictResponse(conflict=conflict)
+        """Returns one conflict, and what each side changed."""
+        conflict_id, _ = self._recorded(request.name)
+        conflict = conflict_message(self._state, conflict_id)
+        comparison = await compare(self._replica, conflict_id)
+        return conflict_pb2.GetConflictResponse(conflict=conflict, comparison=comparison.message)
 
     async def watch_conflicts(
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
@@ -116,9 +120,7 @@ class ConflictService(Part):
 
         def decide(context: WriteContext) -> None:
             values = _open_values(context.proposal, conflict_id, key)
-            siblings = context.proposal.siblings(key)
-            etag = etag_of(siblings, winner_of(key, siblings, state.rank))
-            check_etag(request.etag, etag, f"{key.subject} {key.aspect}")
+            _check_etag(context.proposal, key, request.etag)
             restored = next(each for each in values if _is_write_of(each, chosen))
             self._check_moved_node(context.proposal, key, caller, is_winner=restored is values[0])
             body = restored.body()
@@ -135,6 +137,39 @@ class ConflictService(Part):
             decide,
             lambda _, reply: reply.conflict.CopyFrom(conflict_message(state, conflict_id)),
         )
+
+    async def merge_conflict(
+        self, request: conflict_pb2.MergeConflictRequest, caller: Caller
+    ) -> conflict_pb2.MergeConflictResponse:
+        """Writes one value with the changes of all sides.
+
+        Raises `WrongState` if the conflict is no longer open, or if its values cannot be merged.
+        """
+        conflict_id, key = self._recorded(request.name)
+        comparison, merged = await compare(self._replica, conflict_id)
+        if merged is not None:
+            await check_templates(merged)
+
+        # Obstacles are raised only here: the request may be a repeat, or go to a controller with a longer history.
+        def decide(context: WriteContext) -> None:
+            _open_values(context.proposal, conflict_id, key)
+            _check_etag(context.proposal, key, request.etag)
+            if obstacle := comparison.merge_obstacle or resource_obstacle(context.proposal, key):
+                raise WrongState(
+                    f"cannot keep both: {obstacle}",
+                    subject=key.subject,
+                    domain=key.domain,
+                    next_step=f"choose one of the values in `souverixctl describe conflict {conflict_id}`",
+                )
+            context.write(*key, merged)
+
+        def show(facts: Facts, reply: conflict_pb2.MergeConflictResponse) -> None:
+            reply.conflict.CopyFrom(conflict_message(self._state, conflict_id))
+            if merged is not None:
+                reply.merged.CopyFrom(comparison.merged)
+
+        resource = f"domains/{key.domain}/{key.subject}"
+        return await write(self._replica, request, caller, key.domain, resource, decide, show)
 
     def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
         """Restricts a restore in a domain that the node has left. Such a write is carried over to the node's present
@@ -294,6 +329,12 @@ def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
         subject=key.subject,
         domain=key.domain,
     )
+
+
+def _check_etag(facts: Facts, key: Key, expected: str) -> None:
+    siblings = facts.siblings(key)
+    etag = etag_of(siblings, winner_of(key, siblings, state_of(facts).rank))
+    check_etag(expected, etag, f"{key.subject} {key.aspect}")
 
 
 def _chosen(

@@ -170,7 +170,7 @@ async def write_domain(
     write_function, governing = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"
     reply = await write_function(replica, request, caller, governing, resource, decide, show)
-    if reply.HasField("receipt"):
+    if reply.receipt.domain:
         reply.receipt.domain = domain
     return reply
 

@@ -173,7 +173,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if not artifact.name or artifact.HasField("verdict"):
             return reply
         domain, subject = self.kind.named(artifact.name)
-        if not reply.HasField("receipt"):  # The write was only validated.
+        if not reply.receipt.domain:  # The write was only validated.
             verdict = await self._verifier.verdict_of(domain, artifact.spec, wall_clock_ms())
             artifact.verdict.CopyFrom(verdict)
             return reply

@@ -20,6 +20,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
+from souverix.v1 import aspect_names
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,19 @@ class Change:
                 for path, value in _leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
         return {p: v for p, v in by_path.items() if len(v) == 1 or v["before"] != v["after"]}
+
+    @property
+    def closes_conflict(self) -> bool:
+        """Whether the change rewrites a value that has an open conflict."""
+        if self.before is None:
+            return False
+        conflicted = set(getattr(self.before, "conflicted_aspects", ()))
+        if self.after is None:
+            return aspect_names.EXISTENCE in conflicted
+        if self.kind is not NODES:
+            return bool(conflicted - {aspect_names.EXISTENCE, aspect_names.AUTHORITY})
+        aspects = {"spec": aspect_names.NODE_SPEC, "desiredState": aspect_names.DESIRED_STATE}
+        return any(aspects.get(path.partition(".")[0]) in conflicted for path in self.values)
 
     @property
     def request(self) -> Any:

@@ -169,6 +169,11 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 def _show(session: Session, changes: Sequence[Change]) -> None:
     """Prints changes field by field."""
     output = session.output
+    for change in changes:
+        if change.closes_conflict:
+            output.warn(
+                f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
+            )
     if not output.is_table:
         documents = [
             {"action": change.action, "resource": change.subject, "fields": change.values}

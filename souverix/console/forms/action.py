@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from souverix.cli.connection import conflict_notices
 from souverix.client import AsyncClient, BadInput, ClientError
 from souverix.console.view import View
 from souverix.v1 import access_pb2
@@ -56,6 +57,13 @@ class Outcome:
     warnings: list[str] = field(default_factory=list)
     #: The most nodes that it changes, if the command counts them. None: unknown.
     node_count: int | None = 0
+
+    @property
+    def conflict_notices(self) -> list[str]:
+        """A sentence for each open conflict that the writes close as a side effect."""
+        return [
+            f"{each.capitalize()}." for write in self.writes for each in conflict_notices(*write)
+        ]
 
     @property
     def request(self) -> Any:

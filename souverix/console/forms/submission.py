@@ -127,7 +127,9 @@ class Submission:
             and (action.preview or self._page["changes"] or not line.fields[name].label)
         }
         targets = [getattr(each.request, "name", "") for each in outcome.writes]
-        self._page["previewed"] = _digest(shown, targets, _node_count(outcome), outcome.node_count)
+        self._page["previewed"] = _digest(
+            shown, targets, _node_count(outcome), outcome.node_count, outcome.conflict_notices
+        )
 
     def _is_confirmed(self) -> bool:
         confirmed = self._form.get("previewed")

@@ -87,4 +87,9 @@ def reservations(outcome: Outcome) -> str:
         "unconfirmed": " This site decided it alone: it is unconfirmed until the link is back.",
         "arrival_pending": " Pages show it when it has arrived here.",
     }
-    return "".join(text for flag, text in texts.items() if any(getattr(r, flag) for r in receipts))
+    notes = [text for flag, text in texts.items() if any(getattr(r, flag) for r in receipts)]
+    if closed := outcome.conflict_notices:
+        notes.append(
+            f" {closed[0]}" if len(closed) == 1 else f" This closed {len(closed):,} open conflicts."
+        )
+    return "".join(notes)

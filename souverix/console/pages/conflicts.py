@@ -16,6 +16,9 @@ from souverix.console.pages.audit import resource_parts
 from souverix.console.view import View
 from souverix.v1 import aspect_names, conflict_pb2
 
+#: Number of conflicts on a page whose changes are shown inline. Each costs a call; the others get a link.
+MAX_COMPARED = 10
+
 
 class Row(NamedTuple):
     """One field in all values of a conflict."""
@@ -85,15 +88,20 @@ async def list_conflicts(
     """Shows the open or the settled conflicts of a domain and below, newest first; or the one with an `id`."""
     domain, past = path["domain"], parse_time(query.get("at", ""))
     state, only = query.get("state", ""), "" if past else query.get("id", "")
+    comparisons = {}
     if only:
         one = await client.call(conflict_pb2.GetConflictRequest(name=f"conflicts/{only}"))
         found = sliced([one.conflict], query, COLUMNS)
+        comparisons[one.conflict.name] = one.comparison
     else:
         wanted = conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
         request = conflict_pb2.ListConflictsRequest(
             domain=domain, include_subtree=True, states=[wanted], as_of_time=past
         )
         found = await paged(client, request, query, COLUMNS)
+        for each in () if past else found.rows[:MAX_COMPARED]:
+            reply = await client.call(conflict_pb2.GetConflictRequest(name=each.name))
+            comparisons[each.name] = reply.comparison
     denied = await denial_reasons(
         client, "ConflictService/RestoreConflictValue", domain, {each.domain for each in found.rows}
     )
@@ -104,6 +112,7 @@ async def list_conflicts(
         "only": only,
         "denied": denied,
         "compare": compare,
+        "comparisons": comparisons,
         "past": past,
     }
     return View("conflicts", "Conflicts", values, (domain,))
@@ -124,16 +133,29 @@ async def _notice(client: AsyncClient, outcome: Outcome) -> str:
     return f"The conflict is settled: {kind} {id_} has the value of {outcome.request.controller}."
 
 
+async def _merge_notice(client: AsyncClient, outcome: Outcome) -> str:
+    kind, id_ = resource_parts(outcome.reply.conflict.resource)
+    return f"The conflict is resolved: {kind} {id_} has the changes of all sides."
+
+
 _RESTORE = Action(
     "Restore this value",
     "This value replaces all others, and the conflict is settled. Nodes get it like any other change.",
     "set conflict {name}",
-    (Field("winner"), Field("sequence")),
+    (Field("winner", is_required=True), Field("sequence")),
     preview=Panel("conflict-preview", _preview),
     notice=_notice,
 )
 
 ACTIONS = {
+    "keep-both": Action(
+        "Keep both",
+        "One value with the changes of all sides is written, and the conflict is resolved.",
+        "set conflict {name} --keep-both",
+        (),
+        preview=Panel("conflict-merge-preview"),
+        notice=_merge_notice,
+    ),
     "restore-value": _RESTORE,
     "keep-value": _RESTORE._replace(
         title="Keep this value",

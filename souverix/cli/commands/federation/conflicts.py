@@ -1,4 +1,4 @@
-"""Conflicts: concurrent writes of the same key, and how to restore a losing value."""
+"""Conflicts: concurrent writes of the same key, and how to resolve them."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, columns_of, present_details, present_write
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import aspect_names, conflict_pb2
 
@@ -33,6 +35,8 @@ COLUMNS: Columns = {
     Minor("RECORDED"): "record_time",
 }
 
+DIFF_HEADERS = ("FIELD", "FROM", "TO")
+
 CONFLICTS = Resource(
     message=conflict_pb2.Conflict,
     noun="conflict",
@@ -48,7 +52,7 @@ CONFLICTS = Resource(
 )
 CONFLICTS.add_get(
     "A conflict has concurrent writes of the same key. All values are kept, and the domain's conflict strategy decides"
-    " which one wins. The newest conflicts come first. A watch begins with the open ones.",
+    " which whole value wins. The newest conflicts come first. A watch begins with the open ones.",
     example="--open",
 )
 add_wait(CONFLICTS, "state=RESOLVED")
@@ -57,27 +61,48 @@ add_wait(CONFLICTS, "state=RESOLVED")
 @verbs.describe.command("conflict")
 @CONFLICTS.argument
 def describe_conflict(session: Session, name: str) -> None:
-    """Show who wrote what in a conflict, where and when, and why a value won.
+    """Show the values of a conflict, why one of them won, and what each side changed.
 
     \b
     souverixctl describe conflict 51ab…
     """
-    present_details(session, *CONFLICTS.fetch(session, name))
-    if session.output.is_table:
-        id = options.short_name(name)
-        session.output.note(
-            f"to restore a losing value: souverixctl set conflict {id} --winner CONTROLLER --sequence SEQUENCE"
+    reply, conflict = CONFLICTS.fetch(session, name)
+    present_details(session, reply, conflict)
+    output, comparison = session.output, reply.comparison
+    if not output.is_table:
+        return
+    output.line()
+    if comparison.base_retained:
+        rows = [(side.controller, *row) for side in comparison.sides for row in _rows(side.diff)]
+        output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
+    else:
+        output.line(f"changes are unknown: {comparison.merge_obstacle}")
+    if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
+        return
+    command = f"souverixctl set conflict {options.short_name(name)}"
+    if comparison.HasField("merged"):
+        output.note(f"to keep both: {command} --keep-both")
+    elif comparison.base_retained:
+        output.line(f"cannot keep both: {comparison.merge_obstacle}")
+    if conflict.aspect == aspect_names.AUTHORITY:
+        output.note(
+            f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER"
         )
+    else:
+        output.note(f"to keep one value: {command} --winner CONTROLLER --sequence SEQUENCE")
+
+
+def _rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
+    rows = [(each.field, each.old_value, each.new_value) for each in diff.changes]
+    if diff.omitted_change_count:
+        rows.append((f"({counted(diff.omitted_change_count, 'more change')})", "", ""))
+    return rows
 
 
 @verbs.set_.command("conflict")
 @CONFLICTS.argument
-@option(
-    "--winner CONTROLLER",
-    "Controller that wrote the value to restore.",
-    "controller",
-    required=True,
-)
+@option("--keep-both", "Merge the changes of all sides. This fails if they overlap.")
+@option("--winner CONTROLLER", "Controller that wrote the value to restore.", "controller")
 @option(
     "--sequence N",
     "SEQUENCE of the value in `describe conflict`. Required if the controller wrote several of the values.",
@@ -85,19 +110,33 @@ def describe_conflict(session: Session, name: str) -> None:
 )
 @yes_option
 @options.change_options
-def restore(session: Session, **given: Any) -> None:
-    """Resolve a conflict by restoring one of its values, which replaces all of them.
+def resolve(session: Session, keep_both: bool, **given: Any) -> None:
+    """Resolve a conflict: keep the changes of all sides, or restore one whole value.
 
-    With --etag, this fails with exit code 4 if another value has arrived since you read that etag.
+    This fails with exit code 4 if the value was written since the conflict was recorded.
 
     \b
+    souverixctl set conflict 51ab… --keep-both
     souverixctl set conflict 51ab… --winner edge-zone-a1-control
     """
+    if keep_both == bool(given["controller"]) or (keep_both and given["sequence"] is not None):
+        raise BadInput(
+            "choose one way to resolve the conflict",
+            "give either --keep-both, or --winner with an optional --sequence",
+        )
     _, conflict = CONFLICTS.fetch(session, given["name"])
     if _can_change_many_nodes(conflict):
         confirm(session, Subtree(conflict.domain).count(session), given)
+    if keep_both:
+        merge = send(session, conflict_pb2.MergeConflictRequest(), given)
+        if session.output.is_table:
+            session.output.table(DIFF_HEADERS, _rows(merge.merged), "")
+        present_write(session, merge, f"conflict resolved: changes merged in {conflict.resource}")
+        return
     reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
-    done = f"value of {given['controller']} restored in {reply.conflict.resource}"
+    done = (
+        f"conflict resolved: value of {given['controller']} restored in {reply.conflict.resource}"
+    )
     present_write(session, reply, done)
 
 

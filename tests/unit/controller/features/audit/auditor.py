@@ -56,7 +56,7 @@ class Auditor:
         assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
         assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
         assert "/" in record.resource
-        if "name" in fields and method != "RestoreConflictValue":
+        if "name" in fields and not fields["name"].startswith("conflicts/"):
             assert record.resource == fields["name"]
         changes = [f"{each.field}: {each.old_value} -> {each.new_value}" for each in record.changes]
         assert method in WITHOUT_VALUES or any(change in each for each in changes)

@@ -258,6 +258,13 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
         sequence=lost.sequence,
     )
 
+    await top.create_policy("z", "q")
+    await zone.write(Key("z", "policies/q", POLICY), POLICY.message(priority=7), unconfirmed=True)
+    await top.receive_from(zone)
+    await until(lambda: len(top.audited("conflict.recorded")) == 2, "the second conflict")
+    [conflict] = (await check.call("ListConflicts", states=["CONFLICT_STATE_OPEN"])).conflicts
+    await check("MergeConflict", "merge", "-> 7", name=conflict.name)
+
     stream, key = StreamId("z", Origin(zone.name, 1), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
     sealed = seal(key, stream, 1, extend(chain_start(stream), events))

@@ -1,0 +1,252 @@
+"""Conflicts show what each side changed, can be merged, and are never closed silently."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.replica.replica import Replica
+from federation.events.chain import REMOVED
+from souverix.cli.exit_codes import ExitCode
+from souverix.trust.secret_values import PREFIX
+from souverix.v1 import conflict_pb2, node_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import audit_entries, open_conflicts
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    zone = fleet.add_controller("zone")
+    zone.ctl("create node n1 --label site=depot")
+    zone.ctl("create policy zone/sip --config port=5060")
+    return zone
+
+
+@contextmanager
+def partitioned(fleet: Fleet, *controllers: Controller) -> Iterator[None]:
+    fleet.advance(seconds=2)
+    for controller in controllers:
+        fleet.partition(controller)
+    fleet.advance(seconds=1)
+    yield
+    for controller in controllers:
+        fleet.heal(controller)
+    fleet.advance(seconds=15)
+
+
+def conflict_id(at: Controller) -> str:
+    """Returns the ID of the newest open conflict."""
+    return open_conflicts(at)[0].name.removeprefix("conflicts/")
+
+
+def diverge(fleet: Fleet, zone: Controller, command: str, at_root: str, at_zone: str) -> str:
+    """Runs a command with different arguments on both sides of a partition. The zone wins. Returns the conflict ID."""
+    with partitioned(fleet, zone):
+        fleet.root.ctl(f"{command} {at_root}")
+        fleet.advance(seconds=1)
+        zone.ctl(f"{command} {at_zone}")
+    return conflict_id(zone)
+
+
+def comparison_of(at: Controller, conflict: str) -> Any:
+    return at.api.GetConflict(
+        conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict}")
+    ).comparison
+
+
+def config_of(at: Controller, policy: str) -> Any:
+    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["configuration"]
+
+
+def merge_error(at: Controller, conflict: str) -> str:
+    return at.ctl("set conflict --keep-both", conflict, code=ExitCode.CONFLICT).err
+
+
+def test_keep_both_merges_all_writes_of_each_side_after_a_restart(
+    fleet: Fleet, zone: Controller
+) -> None:
+    root = fleet.root
+    with partitioned(fleet, zone):
+        root.ctl("label node n1 owner=noc")
+        root.ctl("label node n1 site-")
+        fleet.advance(seconds=1)
+        zone.ctl("label node n1 shelf=2")
+        zone.ctl("label node n1 shelf=3")
+    zone.restart()
+    fleet.advance(seconds=10)
+    conflict = conflict_id(root)
+
+    described = root.ctl("describe conflict", conflict)
+    assert re.findall(r"(\w+)-control +node_spec.labels.(\w+) +(\S+) +(\S+)", described.out) == [
+        ("zone", "shelf", "-", "3"),
+        ("global", "owner", "-", "noc"),
+        ("global", "site", "depot", "-"),
+    ]
+    assert f"set conflict {conflict} --keep-both" in described.err
+    assert "labels.owner" in root.ctl("set conflict --keep-both --dry-run", conflict).out
+    assert zone.node("n1").spec.labels == {"site": "depot", "shelf": "3"}
+
+    for _ in range(2):
+        merged = root.ctl("set conflict --keep-both --request-id once", conflict)
+        assert "without merging" not in merged.err
+    assert root.node("n1").spec.labels == {"owner": "noc", "shelf": "3"}
+    assert not open_conflicts(root)
+    assert len(audit_entries(zone, "MergeConflict")) == 1
+
+
+def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    zone.ctl("create policy zone/sip --config port=1")
+    with partitioned(fleet, region):
+        root.ctl("set policy zone/sip --config a=1 --yes")
+        zone.ctl("set policy zone/sip --config port=2")
+        with partitioned(fleet, zone):
+            region.ctl("set policy zone/sip --config b=1 --yes")
+            zone.ctl("set policy zone/sip --config c=1 --config port=1")
+        two_sided = conflict_id(zone)
+    fleet.advance(seconds=30)
+
+    assert "has more values" in merge_error(zone, two_sided)
+    zone.ctl("set conflict --keep-both", conflict_id(zone))
+    assert config_of(zone, "zone/sip") == {"port": 1, "a": 1, "b": 1, "c": 1}
+
+
+def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    island.ctl("create policy island/sip --config port=1")
+    island.send_bundle(root)
+    root.ctl("set policy island/sip --config a=1 --yes")
+    island.ctl("set policy island/sip --config b=1")
+    root.send_bundle(island)
+    fleet.advance(seconds=3)
+
+    island.ctl("set conflict --keep-both", conflict_id(island))
+    island.send_bundle(root)
+    assert config_of(root, "island/sip") == {"port": 1, "a": 1, "b": 1}
+
+
+def test_merging_needs_the_role_of_an_update_and_hides_secrets(
+    fleet: Fleet, zone: Controller, tmp_path: Path
+) -> None:
+    operator = fleet.add_user("olga", "operator", "zone")
+    admin = fleet.add_user("adam", "domain-admin", "zone")
+    (tmp_path / "pin").write_text("4711")
+    conflict = diverge(
+        fleet, zone, "set policy zone/sip", "--config a=1", f"--secret pin={tmp_path}/pin"
+    )
+    secret = config_of(zone, "zone/sip")["pin"]
+
+    assert "(hidden)" in zone.ctl("describe conflict", conflict, user=operator).out
+    assert PREFIX not in str(comparison_of(zone, conflict))
+    zone.ctl("set conflict --keep-both", conflict, user=operator, code=ExitCode.DENIED)
+    zone.ctl("set conflict --keep-both", conflict, user=admin)
+    assert config_of(zone, "zone/sip") == {"port": 5060, "a": 1, "pin": secret}
+
+
+def test_large_desired_states_created_on_both_sides_are_merged_and_rehashed(
+    fleet: Fleet, zone: Controller
+) -> None:
+    many = " ".join(f"--config k{number}=1" for number in range(150))
+    conflict = diverge(fleet, zone, "set desired-state n1", many, "--config b=1")
+
+    assert "51 more changes" in zone.ctl("describe conflict", conflict).out
+    zone.ctl("set conflict --keep-both", conflict)
+    zone.ctl("create node n2")
+    zone.ctl(f"set desired-state n2 {many} --config b=1")
+    assert zone.node("n1").desired_state == zone.node("n2").desired_state
+
+
+def test_a_rejected_merge_names_its_obstacle(fleet: Fleet, zone: Controller) -> None:
+    overlap = diverge(fleet, zone, "set policy zone/sip --config", "port=1 --config a=1", "port=2")
+    assert comparison_of(zone, overlap).overlapping_fields == ["policy.configuration.port"]
+    assert "overlap in policy.configuration.port" in merge_error(zone, overlap)
+
+    at_root, at_zone = (" ".join(f"{side}{n}=x" for n in range(40)) for side in "ab")
+    too_many = diverge(fleet, zone, "label node n1", at_root, at_zone)
+    assert "more than 64 labels" in merge_error(zone, too_many)
+
+    deletion = diverge(fleet, zone, "", "label policy zone/sip a=1", "delete policy zone/sip")
+    assert "one side deleted the resource" in merge_error(zone, deletion)
+
+
+def test_role_bindings_merge_only_in_their_labels(fleet: Fleet, zone: Controller) -> None:
+    zone.ctl("create role-binding zone/ops --role viewer --member user:bob")
+    command = "set role-binding zone/ops"
+    labelled = diverge(
+        fleet, zone, "", "label role-binding zone/ops a=1", f"{command} --member user:carol"
+    )
+    zone.ctl("set conflict --keep-both", labelled)
+
+    escalating = diverge(fleet, zone, command, "--role operator", "--member user:dave")
+    assert "only the labels" in merge_error(zone, escalating)
+
+
+def test_a_compacted_common_version_is_reported(
+    fleet: Fleet, zone: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    conflict = diverge(fleet, zone, "label node n1 site-", "owner=noc", "shelf=3")
+    read_commits = Replica.read_commits
+
+    async def read_compacted(*arguments: Any) -> Any:
+        commits = await read_commits(*arguments)
+        for run in (run for commit in commits for run in commit.runs):
+            run.events[:] = [REMOVED if b"depot" in raw else raw for raw in run.events]
+        return commits
+
+    monkeypatch.setattr(Replica, "read_commits", read_compacted)
+    assert "not retained" in zone.ctl("describe conflict", conflict).out
+    assert "not retained" in console_page(fleet, "/domains/zone/conflicts").text
+    assert "not retained" in merge_error(zone, conflict)
+
+
+def test_a_write_that_closes_a_conflict_says_so(
+    fleet: Fleet, zone: Controller, tmp_path: Path
+) -> None:
+    root, file = fleet.root, tmp_path / "node.yaml"
+    conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
+    root.ctl("create node n2 --domain zone")
+    items = [{"node": {"name": f"nodes/{id_}", "spec": {"region": "x"}}} for id_ in ("n1", "n2")]
+    batch = root.api.BatchUpdateNodes(
+        node_pb2.BatchUpdateNodesRequest(items=items, validate_only=True)
+    )
+    closed = [[each.name for each in item.receipt.closed_conflicts] for item in batch.results]
+    assert closed == [[f"conflicts/{conflict}"], []]
+    file.write_text("node: {name: nodes/n1, spec: {region: x}}")
+    assert "would close" in root.ctl("diff -f", file, code=ExitCode.DIFFERENT).err
+
+    assert "conflict" not in root.ctl("set desired-state n1 --config a=1").err
+    assert f"would close conflict {conflict}" in root.ctl("label node n1 a=1 --dry-run").err
+    assert f"closed conflict {conflict}" in root.ctl("label node n1 a=1").err
+    assert "conflict" not in root.ctl("label node n1 a=2").err
+    assert "was written since" in merge_error(root, conflict)
+    assert "node_spec.labels.owner" in root.ctl("describe conflict", conflict).out
+
+
+def test_the_console_keeps_both_and_warns_before_closing_a_conflict(
+    fleet: Fleet, zone: Controller
+) -> None:
+    conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
+    page = console_page(fleet, "/domains/zone/conflicts").text
+    assert page.count("since the common version") == 2
+    assert "/do/keep-both" in page
+
+    form = f"/do/keep-both?name=conflicts/{conflict}&reason=test"
+    assert "noc" in console_page(fleet, form).text
+    assert "The conflict is resolved" in console_page(fleet, form, {}).text
+    assert zone.node("n1").spec.labels == {"site": "depot", "owner": "noc", "shelf": "3"}
+
+    conflict = diverge(fleet, zone, "set policy zone/sip --config", "a=1", "b=1")
+    form, edit = (
+        "/do/edit-policy?name=domains/zone/policies/sip",
+        {"priority": "5", "reason": "test"},
+    )
+    assert f"would close conflict {conflict}" in console_page(fleet, form, edit).text
+    assert f"closed conflict {conflict}" in console_page(fleet, form, edit, edit).text
