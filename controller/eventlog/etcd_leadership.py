@@ -28,6 +28,7 @@ class EtcdLeadershipLease:
 
     def __init__(self, lease: Lease, leadership: Leadership) -> None:
         self.leadership = leadership
+        self.ttl_s = lease.ttl_s
         self._lease = lease
 
     @property

@@ -82,6 +82,10 @@ class LeadershipLease(Protocol):
         """The token to append with."""
 
     @property
+    def ttl_s(self) -> int | None:
+        """The time to live that the store granted, or None if the lease does not expire."""
+
+    @property
     def valid(self) -> bool:
         """Whether the lease is still valid by this machine's monotonic clock. Once false, always false."""
 

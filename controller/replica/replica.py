@@ -197,6 +197,11 @@ class Replica:
         return self._lease is not None and self._lease.valid
 
     @property
+    def lease_ttl_s(self) -> int | None:
+        """The time to live of this replica's lease. None on a standby, or if the lease does not expire."""
+        return self._lease.ttl_s if self._lease is not None else None
+
+    @property
     def signing_blocked(self) -> str:
         """Why this controller may not sign now; empty when it may."""
         return self.keys.signing_blocked

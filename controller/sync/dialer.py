@@ -195,6 +195,8 @@ class Dialer:
                 replica=config.controller.replica,
                 domain=config.controller.domain,
                 incarnation=self._replica.incarnation,
+                log_kind=config.log.kind,
+                lease_ttl_s=self._replica.lease_ttl_s,
                 keeps_values=True,
                 peer_role=PeerRole.PARENT,
                 peers={self._parent.controller: ""},

@@ -103,6 +103,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 replica=config.controller.replica,
                 domain=config.controller.domain,
                 incarnation=self._replica.incarnation,
+                log_kind=config.log.kind,
+                lease_ttl_s=self._replica.lease_ttl_s,
                 keeps_values=True,
                 peer_role=PeerRole.CHILD,
                 peers=self._possible_peers(),

@@ -27,6 +27,8 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         incarnation=settings.incarnation,
         term=state.authority.term_of(settings.domain),
         clock=clock,
+        log_kind=settings.log_kind,
+        lease_ttl_s=settings.lease_ttl_s,
         credit_bytes=CREDIT_BYTES,
         backlog_events=settings.backlog_events,
         sync_interval_ms=settings.sync_interval_ms,

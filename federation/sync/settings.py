@@ -42,6 +42,9 @@ class Settings:
     peer_role: PeerRole
     #: Allowed peers: controller -> domain that it serves. An empty domain allows any.
     peers: Mapping[str, str]
+    #: As in `Hello`.
+    log_kind: str = ""
+    lease_ttl_s: int | None = None
     #: False if the session ends when both sides are in sync.
     keep_open: bool = True
     #: As in `Hello`. Only the side that dials sets them.

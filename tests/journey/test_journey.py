@@ -48,6 +48,11 @@ def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalF
             )
         )
 
+    def assert_zone_leader(replica: int) -> None:
+        for ctl in (root, zone):
+            row = ctl("get", "controllers").out.splitlines()[-1]
+            assert row.split()[2:6] == ["etcd", f"r{replica}", f"{STEADY_LEASE_TTL_S:g}s", "TTL"]
+
     # A node enrolls in the zone, and the root can send it commands.
     federation.start_agent(ZONE, NODE)
 
@@ -64,8 +69,11 @@ def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalF
     # The zone's leader is killed right after it has acknowledged a write. The other replica takes the next one.
     create_policy("before")
     leader = federation.wait_for_leader(ZONE)
+    eventually(lambda: assert_zone_leader(leader))
     federation.processes[f"{ZONE}/r{leader}"].kill()
     create_policy("after")
+    eventually(lambda: assert_zone_leader(3 - leader))
+    assert f"lease {STEADY_LEASE_TTL_S:g}s TTL" in zone("federation", "status").out
 
     # The new leader syncs both writes to the root, and the node reconnects to it.
     @eventually

@@ -15,6 +15,7 @@ from souverix.v1 import (
     policy_pb2,
     signing_key_pb2,
 )
+from tests.process.ctl import Ctl
 from tools.lab.clients import reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -40,6 +41,17 @@ def test_a_standby_refers_requests_for_link_status_to_the_leader(
         standby.stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=DEADLINE_S)
 
     assert reason_of(rejection.value) == "NOT_LEADER"
+
+
+def test_the_leader_lists_the_controllers_when_a_standby_is_asked(
+    federation: LocalFederation,
+) -> None:
+    ctl, standby = Ctl.at(federation, "global"), ("--server", federation.address("global", 2))
+
+    [controller] = ctl("get", "controllers", *standby, "-o", "json").json["controllers"]
+
+    assert (controller["leader"], controller["logKind"]) == ("r1", "etcd")
+    assert "lease holder r1@" in ctl("federation", "status", *standby).out
 
 
 def test_every_replica_can_take_over_after_a_key_rotation_even_if_it_was_down(

@@ -36,6 +36,7 @@ from controller.fleet.twin.domain import (
     compose_domain,
     domain_etag,
     is_known,
+    tree_sort_key,
 )
 from controller.fleet.twin.effective import policies_along
 from controller.fleet.twin.field_masks import apply_update_mask, masks_below
@@ -180,11 +181,6 @@ def is_in_scope(state: State, request: Any, domain: str) -> bool:
         return not root or state.authority.is_within(domain, root)
     record = state.authority.record_of(domain)
     return root == domain or (record is not None and record.parent == root)
-
-
-def tree_sort_key(state: State, domain: str) -> str:
-    """Returns a sort key that puts parents before their children."""
-    return "\0".join(state.authority.path_of(domain) or (domain,))
 
 
 class DomainMethods(Part):

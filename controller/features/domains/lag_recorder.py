@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
@@ -42,17 +42,19 @@ class LagRecorder:
         self.latest: dict[str, Lag] = {}
         #: When each controller was last in sync, as measured before this leadership, in seconds since the epoch.
         self._in_sync_s: dict[str, int] = {}
+        self._leader_since_s = time.monotonic()
+        #: The controllers that have been in sync during this leadership.
+        self._connected: set[str] = set()
 
     async def run(self, journal: Journal) -> None:
         """Measures until cancelled."""
-        begin_s, logged_error = time.monotonic(), ""
-        connected: set[str] = set()
+        self._leader_since_s, logged_error = time.monotonic(), ""
+        self._connected.clear()
         with contextlib.suppress(OSError):
             self._in_sync_s = await asyncio.to_thread(self.history.open, time.time())
         try:
             while True:
-                is_settled = time.monotonic() - begin_s >= CONNECTS_WITHIN_S
-                self.latest = dict(self._measure(connected, is_settled=is_settled))
+                self.latest = self.measure()
                 problem = await asyncio.to_thread(self.history.add_if_possible, self.latest)
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
@@ -61,8 +63,11 @@ class LagRecorder:
         finally:
             self.latest = {}
 
-    def _measure(self, connected: set[str], *, is_settled: bool) -> Iterator[tuple[str, Lag]]:
-        """Yields the controllers that have been heard. Adds those that are in sync to `connected`."""
+    def measure(self) -> dict[str, Lag]:
+        """Returns the current lags by controller ID, omitting unknown ones. Only the leader knows any."""
+        if not self._replica.is_leader:
+            return {}
+        is_settled = time.monotonic() - self._leader_since_s >= CONNECTS_WITHIN_S
         table, freshness = self._replica.state.authority, freshness_of(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
         domain_of = {
@@ -74,17 +79,26 @@ class LagRecorder:
         by_depth = sorted(
             domain_of, key=lambda controller: len(table.path_of(domain_of[controller]) or ())
         )
+        lags = {}
         for controller in by_depth[:MAX_CONTROLLERS]:
-            behind_ms = 0
-            since_ms = freshness.unreachable_since_ms(domain_of[controller])
+            domain, behind_ms = domain_of[controller], 0
+            if freshness.as_of_ms(domain) is None and debts.get(controller) is None:
+                continue  # A remote link that never came up has no failure record, and would count as in sync.
+            since_ms = freshness.unreachable_since_ms(domain)
             if since_ms is None:
-                connected.add(controller)
+                self._connected.add(controller)
             else:
                 since_ms = max(since_ms, self._in_sync_s.get(controller, 0) * 1000)
                 behind_ms = freshness.now_ms - since_ms
-                if not since_ms or not (is_settled or controller in connected):
+                is_offline = (
+                    is_settled
+                    or controller in self._connected
+                    or freshness.is_between_syncs(domain)
+                )
+                if not since_ms or not is_offline:
                     continue  # It was never heard, or may connect at any moment.
             debt, waiting = debts.get(controller), None
             if debt is not None:
                 behind_ms, waiting = max(behind_ms, debt.behind_ms), debt.events
-            yield controller, Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting)
+            lags[controller] = Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting)
+        return lags

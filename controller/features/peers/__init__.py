@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap
 from controller.features.peers.bundles import BundleMethods
+from controller.features.peers.controller_list import ControllerList
 from controller.features.peers.key_rotation import KeyRotation
 from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.reconciler import FederationReconciler
@@ -38,7 +40,10 @@ def install(host: Host) -> None:
     controllers = ControllerService(
         replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
     )
-    host.serve(controller_pb2, controllers, bundles, UnappliedBatchMethods(replica))
+    listing = ControllerList(
+        replica, links, bundles.ledger, lambda: host.get(LagRecorder).measure()
+    )
+    host.serve(controller_pb2, controllers, listing, bundles, UnappliedBatchMethods(replica))
     host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
 
 

@@ -110,6 +110,8 @@ class ControllerService(Part):
         )
         if replica.is_leader:
             status.fencing_token = replica.journal().fencing_token
+            if replica.lease_ttl_s is not None:
+                status.lease_ttl.FromSeconds(replica.lease_ttl_s)
         try:
             head = await replica.log.head()
             status.next_offset = head.next_offset

@@ -32,6 +32,7 @@ from federation.events.identifiers import Key
 from federation.events.merge import etag_of
 from federation.state.retirement import retirement_key
 from federation.state.scan import Scan
+from federation.state.state import State
 from federation.writes.domains import strategy_of
 from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
@@ -66,6 +67,11 @@ def is_known(facts: Facts, domain: str) -> bool:
             return False
     existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
     return existence is None or existence.exists
+
+
+def tree_sort_key(state: State, domain: str) -> str:
+    """Returns a sort key that puts parents before their children."""
+    return "\0".join(state.authority.path_of(domain) or (domain,))
 
 
 def check_domain(facts: Facts, domain: str) -> None:

@@ -16,6 +16,7 @@ from rich.tree import Tree
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.authority import autonomy, retire, sync_strategy, transfer
+from souverix.cli.commands.federation.controllers import format_lease
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
 from souverix.cli.output.output import as_document, styled
@@ -97,7 +98,7 @@ SYNC_MARGIN_S = 5.0
 group = Verbs(
     "federation",
     help="Show the federation, and manage its authority and keys.\n\nIt is shown as the asked controller sees it."
-    " See also `get peers`, `get streams` and `get authority`.\n\n"
+    " See also `get controllers`, `get peers`, `get streams` and `get authority`.\n\n"
     "\b\n"
     "souverixctl federation status",
 )
@@ -245,6 +246,13 @@ def status(session: Session, domain: str) -> None:
         role,
         f"version {controller_status.version or '-'}",
     )
+    if controller_status.leader:
+        session.output.line(
+            f"lease {format_lease(controller_status)}",
+            f"fencing token {controller_status.fencing_token}",
+        )
+    else:
+        session.output.line(f"lease holder {controller_status.leader_address or 'unknown'}")
     session.output.line(
         f"log {controller_status.log_kind or '-'}",
         f"incarnation {controller_status.incarnation}",
@@ -264,8 +272,6 @@ def status(session: Session, domain: str) -> None:
         session.output.line(_history_line(retention, domain_ids))
     for payload in controller_status.missing_payloads:
         session.output.line(f"payload {payload.digest} is not here: {payload.reason}")
-    if not controller_status.leader and controller_status.leader_address:
-        session.output.line(f"the leader is {controller_status.leader_address}")
     session.output.line()
     for tree in draw(topology.domains, peers.peers):
         session.output.show(tree)

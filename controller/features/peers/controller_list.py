@@ -1,0 +1,123 @@
+"""Lists the federation's controllers, as this controller knows them.
+
+Levels and masters-of-record come from the replicated authority records. A peer states its log backend, leader and lease
+when it opens a sync session. Only leaders have sessions, so these values hold until the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+
+from controller.auth.authorizer import MAX_ID_LENGTH
+from controller.auth.caller import Caller
+from controller.features.domains.lag_history import Lag
+from controller.fleet.twin.domain import is_known, tree_sort_key
+from controller.fleet.twin.hops import hops_between
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.rpc.paging import listed
+from controller.rpc.services import Part
+from controller.sync.bundle.ledger import Ledger
+from controller.sync.links import Links
+from souverix.v1 import controller_pb2
+
+
+class ControllerList(Part):
+    """Serves `ListControllers`. `measure_lags` returns the current lags by controller ID."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        links: Links,
+        ledger: Ledger,
+        measure_lags: Callable[[], Mapping[str, Lag]],
+    ) -> None:
+        super().__init__(replica)
+        self._links = links
+        self._ledger = ledger
+        self._measure_lags = measure_lags
+
+    async def list_controllers(
+        self, request: controller_pb2.ListControllersRequest, caller: Caller
+    ) -> controller_pb2.ListControllersResponse:
+        """Returns a page of the controllers whose domains the caller may read.
+
+        Raises `JournalClosed` on a standby, which has no sync sessions, and `InvalidWrite` for invalid paging fields.
+        """
+        self._replica.journal()
+        controllers = self._visible_controllers(caller)
+        reply: controller_pb2.ListControllersResponse = listed(
+            request, sorted(controllers), controllers.get
+        )
+        self._fill_leaders(reply)
+        await self._fill_lags(reply)
+        return reply
+
+    def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:
+        """Returns the controllers with their authority, under keys that sort parents before children."""
+        state, sees = self._state, self._replica.authorizer.sees(caller)
+        records = {
+            domain: record
+            for domain, record in state.authority.records.items()
+            if sees(domain) and is_known(state, domain)
+        }
+        decided_domains = defaultdict(list)
+        for domain in sorted(records, key=lambda domain: tree_sort_key(state, domain)):
+            decided_domains[records[domain].master_of_record].append(domain)
+        controllers = [
+            controller_pb2.Controller(
+                id=record.controller,
+                domain=domain,
+                level=record.level,
+                master_of_record_domains=decided_domains[record.controller],
+            )
+            for domain, record in records.items()
+            if record.controller and state.authority.domain_served_by(record.controller) == domain
+        ]
+        # A controller receives its own authority record with its first sync.
+        if state.authority.record_of(self._own_domain) is None and sees(self._own_domain):
+            controllers.append(
+                controller_pb2.Controller(id=state.controller, domain=self._own_domain)
+            )
+        return {tree_sort_key(state, each.domain): each for each in controllers}
+
+    def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
+        """Sets the log backend, leader and lease of this controller and its connected peers."""
+        config, drivers = self._replica.config, self._links.syncing()
+        for controller in reply.controllers:
+            if controller.id == config.controller.id:
+                controller.current = True
+                controller.log_kind = config.log.kind
+                controller.leader = config.controller.replica
+                ttl_s = self._replica.lease_ttl_s
+            elif controller.id in drivers:
+                hello = drivers[controller.id].session.peer_hello
+                controller.log_kind = hello.log_kind[:MAX_ID_LENGTH]
+                controller.leader = hello.replica[:MAX_ID_LENGTH]
+                ttl_s = hello.lease_ttl_s
+            else:
+                continue
+            if ttl_s:
+                controller.lease_ttl.FromSeconds(ttl_s)
+
+    async def _fill_lags(self, reply: controller_pb2.ListControllersResponse) -> None:
+        """Sets the sync lags. Data that arrived in a bundle is as old as the bundle, however recent the import."""
+        last_seen_ms = {peer.controller: peer.last_seen_ms or 0 for peer in self._links.peers()}
+        bundles = await asyncio.to_thread(
+            lambda: {peer: self._ledger.peer(peer) for peer in last_seen_ms}
+        )
+        lags, freshness = self._measure_lags(), freshness_of(self._replica)
+        for controller in reply.controllers:
+            if controller.id not in lags:
+                continue
+            lag_s = lags[controller.id].behind_s
+            hops = hops_between(self._state.authority, self._own_domain, controller.domain)
+            if hops and (bundle := bundles.get(hops[0].far)) is not None:
+                down_since_ms = freshness.link_down_since_ms(hops[0])
+                if down_since_ms and down_since_ms <= bundle.import_time.ToMilliseconds():
+                    created_ms = bundle.imported_create_time.ToMilliseconds()
+                    known_ms = max(created_ms, last_seen_ms[hops[0].far])
+                    lag_s = max(lag_s, (freshness.now_ms - known_ms) // 1000)
+            controller.sync_lag.FromSeconds(lag_s)

@@ -1,0 +1,57 @@
+"""`souverixctl get controllers`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from souverix.cli import listing, verbs
+from souverix.cli.output.table import Abridged, Wide
+from souverix.cli.results import Columns
+from souverix.cli.session import Session
+from souverix.formatting import enum_field_name, format_exact_duration, format_whole_duration
+from souverix.v1.controller_pb2 import Controller, GetStatusResponse, ListControllersRequest
+
+_UNKNOWN = "unknown"
+
+
+def format_lease(controller: Controller | GetStatusResponse) -> str:
+    """Describes the leader's lease: "5s TTL" with etcd, "file lock" with SQLite, or "unknown"."""
+    if controller.HasField("lease_ttl"):
+        return f"{format_exact_duration(controller.lease_ttl.seconds)} TTL"
+    return "file lock" if controller.log_kind == "sqlite" else _UNKNOWN
+
+
+def _domains(controller: Controller) -> str:
+    return ",".join(controller.master_of_record_domains) or ("" if controller.level else _UNKNOWN)
+
+
+def _sync_lag(controller: Controller) -> str:
+    if controller.HasField("sync_lag"):
+        return format_whole_duration(controller.sync_lag.seconds)
+    return "(self)" if controller.current else _UNKNOWN
+
+
+COLUMNS: Columns = {
+    "CONTROLLER": "id",
+    "LEVEL": lambda controller: enum_field_name(controller, "level") or _UNKNOWN,
+    "LOG": lambda controller: controller.log_kind or _UNKNOWN,
+    "LEADER": lambda controller: controller.leader or _UNKNOWN,
+    "LEASE": format_lease,
+    "SYNC LAG": _sync_lag,
+    Abridged("MASTER-OF-RECORD FOR"): _domains,
+    Wide("DOMAIN"): "domain",
+}
+
+
+@verbs.get.command("controllers", short_help="List controllers with their leaders and sync lag.")
+@listing.options(ListControllersRequest)
+def list_controllers(session: Session, **given: Any) -> None:
+    """List controllers with their level, log backend, leader, lease, sync lag and master-of-record domains.
+
+    The list is the view of the controller that you ask, marked "(self)". LOG, LEADER and LEASE are known for that
+    controller, and for its parent and children while they are connected.
+
+    \b
+    souverixctl get controllers
+    """
+    listing.send_list(session, ListControllersRequest(), given, COLUMNS, "no controllers")

@@ -1,0 +1,100 @@
+"""`souverixctl get controllers` shows only what the controller knows and the user may read."""
+
+from __future__ import annotations
+
+import re
+
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+
+CONNECTED = ["sqlite", "r1", "file lock"]
+UNKNOWN = ["unknown"] * 3
+
+#: Time for a controller to learn the state of the links beyond its direct peers.
+PROPAGATION_TIME_S = 20
+
+
+def rows(at: Controller, user: str = "") -> dict[str, list[str]]:
+    """Returns the table's cells by controller ID."""
+    lines = at.ctl("get controllers", user=user).out.splitlines()[1:]
+    return {name: cells for name, *cells in (re.split(r"  +", line.strip()) for line in lines)}
+
+
+def test_leaders_and_lags_follow_a_partition(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("edge", region)
+    zone.ctl("create node edge-7")
+    fleet.advance(seconds=PROPAGATION_TIME_S)
+    healthy = {
+        root.id: ["GLOBAL", *CONNECTED, "(self)", "global"],
+        region.id: ["REGIONAL", *CONNECTED, "0s", "region"],
+        zone.id: ["LOCAL", *UNKNOWN, "0s", "edge"],
+    }
+    assert list(rows(root).items()) == list(healthy.items())
+    assert rows(zone)[region.id] == healthy[region.id]
+    assert "lease file lock  fencing token " in root.ctl("federation status").out
+
+    fleet.partition(zone)
+    fleet.advance(seconds=70)
+    assert rows(root)[zone.id] == rows(region)[zone.id] == ["LOCAL", *UNKNOWN, "1m", "edge"]
+    assert rows(zone) == {
+        root.id: ["GLOBAL", *UNKNOWN, "1m", "global"],
+        region.id: ["REGIONAL", *UNKNOWN, "1m", "region"],
+        zone.id: ["LOCAL", *CONNECTED, "(self)", "edge"],
+    }
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert rows(root) == healthy
+
+
+def test_a_grandchild_that_never_connected_has_an_unknown_lag(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = Controller(fleet, "zone", region)
+    zone.install("join", region.create_token("--child", "zone"))
+    fleet.advance(seconds=PROPAGATION_TIME_S)
+
+    assert rows(fleet.root)[zone.id] == ["LOCAL", *UNKNOWN, "unknown", "zone"]
+
+
+def test_the_lag_of_an_air_gapped_zone_includes_the_time_in_transit(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_air_gapped_controller("zone")
+    assert rows(root)[zone.id] == ["AUTONOMOUS", *UNKNOWN, "unknown", "zone"]
+    assert rows(zone) == {zone.id: ["unknown", *CONNECTED, "(self)", "unknown"]}
+
+    root.send_bundle(zone)
+    assert rows(zone, root.admin)[root.id] == ["GLOBAL", *UNKNOWN, "0s", "global"]
+
+    files = zone.export_bundle(root)
+    fleet.advance(seconds=130)
+    root.ctl("bundle import", *files)
+    assert rows(root)[zone.id] == ["AUTONOMOUS", *UNKNOWN, "2m", "zone"]
+
+
+def test_the_list_follows_a_transfer_and_a_retirement(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("create domain tenant --parent global")
+    root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
+    assert [cells[-1] for cells in rows(root).values()] == ["global,tenant,zone", "-"]
+
+    root.ctl("delete domain tenant")
+    root.ctl("federation retire", zone.name, "--reason=closed", "--force", "--yes")
+    assert rows(root) == {root.id: ["GLOBAL", *CONNECTED, "(self)", "global"]}
+
+
+def test_a_zone_user_sees_neither_the_parent_nor_a_sibling(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_controller("sibling")
+    user = fleet.add_user("bob", "viewer", "zone")
+
+    assert list(rows(zone, user)) == [zone.id]
+    assert fleet.root.ctl("get controllers -o json", user=user).json["controllers"] == [
+        {
+            "id": zone.id,
+            "domain": "zone",
+            "level": "AUTHORITY_LEVEL_LOCAL",
+            "masterOfRecordDomains": ["zone"],
+            "syncLag": "0s",
+            "logKind": "sqlite",
+            "leader": "r1",
+        }
+    ]
