@@ -43,7 +43,7 @@ _WORDS = {
     "age": "written", "at": "controller", "last controller": "controller", "marks": "notes",
     "binding": "name", "create time": "created", "subtree": "with those below",
     "update principal": "written by", "update time": "written", "effective": "in force", "id": "name",
-    "min battery pct": "least battery charge, in %", "master_of_record": "decided by",
+    "min battery pct": "least battery charge, in %",
 }  # fmt: skip
 #: What the heading of a page says already, or what is for programs.
 _NOT_SHOWN = {"conflicted_aspects", "domain", "etag", "id", "name", "spec", "SEMANTICS", "TERM"}
