@@ -129,13 +129,20 @@ def node_filter_options(field: str) -> Decorator:
 
 
 filter_option = node_filter_options("filter")
+#: For reads. Commands that change nodes use `target_options`, which exclude subdomains by default.
+subtree_option = option(
+    "--subtree/--no-subtree", "Include subdomains.", "include_subtree", default=True
+)
 scope_options = combined(
-    option("--domain DOMAIN", "Only this domain. Default: all domains that the controller knows."),
-    option("--subtree", "Include the domains below.", "include_subtree"),
+    option(
+        "--domain DOMAIN",
+        "Only this domain and its subdomains. Default: all domains that the controller knows.",
+    ),
+    subtree_option,
 )
 #: The nodes that a command changes.
 target_options = combined(
-    option("--domain DOMAIN", "The nodes of this domain."),
+    option("--domain DOMAIN", "The nodes of this domain, excluding subdomains."),
     option("--subtree", "Include the domains below.", "include_subtree"),
     filter_option,
 )

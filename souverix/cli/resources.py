@@ -248,7 +248,7 @@ class Resource:
 
     # Each method adds one command to a verb.
 
-    def add_get(self, about: str = "", example: str = "--domain region-a --subtree") -> None:
+    def add_get(self, about: str = "", example: str = "--domain region-a") -> None:
         """Adds `get KIND [NAME]`. `about` is added to its help."""
         has_get = self.request_type("Get") is not None
 

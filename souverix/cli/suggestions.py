@@ -13,7 +13,7 @@ from souverix.cli.kinds import KINDS
 
 #: Commands of other programs, with what does the same here. NAME stands for the name that was typed, and WORDS for
 #: all that follows the command.
-_EQUIVALENTS = {
+EQUIVALENTS = {
     "cordon": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "drain": "set lifecycle NAME enter-maintenance --duration 4h --reason TEXT",
     "uncordon": "set lifecycle NAME leave-maintenance",
@@ -26,7 +26,6 @@ _EQUIVALENTS = {
     "cluster-info": "federation status",
     "api-resources": "get --help",
     "config view": "config get-contexts -o wide",
-    "create backup": "backup create",
     "version": "--version",
     "whoami": "auth whoami",
     "help": "--help",
@@ -38,6 +37,21 @@ _SYNONYMS = {
     "update": "set", "patch": "set", "remove": "delete", "rm": "delete",
 }  # fmt: skip
 
+#: Actions on a kind whose command is not named after the kind, by verb and singular kind.
+ACTIONS = {
+    ("approve", "enrollment"): "pki approve",
+    ("reject", "enrollment"): "pki reject",
+    ("deny", "enrollment"): "pki reject",
+    ("revoke", "certificate"): "pki revoke",
+    ("revoke", "token"): "delete token",
+    ("resolve", "conflict"): "set conflict",
+    ("move", "node"): "set placement",
+    ("ping", "node"): "command ping",
+    ("restart", "node"): "command restart",
+    ("retire", "domain"): "federation retire",
+    ("transfer", "authority"): "federation transfer-authority",
+}
+
 #: Options of kubectl, with what does the same here.
 _OPTIONS = {
     **dict.fromkeys(("-A", "--all-namespaces"), "Without --domain, a list covers all domains."),
@@ -48,7 +62,7 @@ _OPTIONS = {
 def hint_for(error: click.ClickException) -> str:
     """Returns a sentence that names our spelling of a refused option or of several names, or "" if there is none."""
     if isinstance(error, click.NoSuchOption):
-        return _OPTIONS.get(error.option_name, "")
+        return _OPTIONS.get(error.option_name, "") if _may_list_domains(error.ctx) else ""
     context = getattr(error, "ctx", None)
     if context is None or "unexpected extra argument" not in error.message:
         return ""
@@ -64,6 +78,13 @@ def hint_for(error: click.ClickException) -> str:
     return ""
 
 
+def _may_list_domains(context: click.Context | None) -> bool:
+    """Tells whether the command is a list with --domain, or has not been named yet."""
+    if context is None or context.parent is None:
+        return True
+    return context.parent.info_name == "get" and _has_option(context.command, "--domain")
+
+
 def suggest(context: click.Context, rest: Sequence[str]) -> str:
     """Returns a sentence that names our spelling of an unknown command, or "" if there is none.
 
@@ -71,34 +92,65 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     """
     arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
-    for guess, spelling in _EQUIVALENTS.items():
+    for guess, spelling in EQUIVALENTS.items():
         length = len(guess.split())
         if words[:length] == guess.split():
             name = words[-1] if len(words) > length else "NODE"
             typed = shlex.join(arguments[length:]) or "--help"
             return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', typed)}"
     first, second = [*words, ""][:2]
+    # A suggestion keeps the options: without --dry-run or --domain, it would do something else.
+    tail = arguments[len(words[:2]) :]
     kind, _, name = second.partition("/")
     if name and first in _verbs_for(context, kind):
-        return f"Use: souverixctl {' '.join([first, KINDS[kind][0], name, *words[2:]])}"
+        return _use(first, KINDS[kind][0], name, *tail)
     # "list nodes", "rollout list" and "nodes", in this order.
     for verb, kind in ((first, second), (second or "get", first)):
         if (spelling := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
-            names = words[2:]
-            kind = KINDS[kind][-1] if spelling == "get" and not names else kind
-            watch = ["-w"] if verb == "watch" else []
-            return f"Use: souverixctl {' '.join([spelling, kind, *names, *watch])}"
+            kind = KINDS[kind][-1] if spelling == "get" and not words[2:] else kind
+            can_watch = verb == "watch" and _has_option(_command(context, "get", kind), "-w")
+            return _use(spelling, kind, *tail, *(["-w"] if can_watch else []))
+        singular = KINDS.get(kind, [kind])[0]
+        if action := ACTIONS.get((verb, singular)):
+            return _use(*action.split(), *tail)
+        if _command(context, singular, verb):  # "pause rollout"
+            return _use(singular, verb, *tail)
     for kind in (first, second):
-        if others := _verbs_for(context, kind):
-            return f"Use: souverixctl {'|'.join(others)} {kind}"
+        if commands := _commands_for(context, kind):
+            return f"Commands for this kind: {', '.join(commands)}."
     return ""
 
 
+def _use(*words: str) -> str:
+    return f"Use: souverixctl {shlex.join(words)}"
+
+
+def _commands_for(context: click.Context, kind: str) -> list[str]:
+    """Returns the commands that apply to a kind."""
+    singular = KINDS.get(kind, [kind])[0]
+    commands = [f"{verb} {kind}" for verb in _verbs_for(context, kind)]
+    commands += [action for (_, each), action in ACTIONS.items() if each == singular]
+    if commands and (group := _group(context, singular)):
+        commands += [f"{singular} {name}" for name in group.list_commands(context)]
+    return list(dict.fromkeys(commands))
+
+
 def _verbs_for(context: click.Context, kind: str) -> list[str]:
-    """Returns the verbs that a kind has. It asks the program for them, which loads them only now."""
+    """Returns the verbs that a kind has."""
+    return [verb for verb in _VERBS if kind in KINDS and _command(context, verb, kind)]
+
+
+def _command(context: click.Context, group_name: str, name: str) -> click.Command | None:
+    group = _group(context, group_name)
+    return group.get_command(context, name) if group else None
+
+
+def _group(context: click.Context, name: str) -> click.Group | None:
+    """Loads a top-level group. Returns None if there is no such group."""
     program: Any = context.find_root().command
-    return [
-        verb
-        for verb in _VERBS
-        if kind in KINDS and program.commands[verb].load().get_command(context, kind)
-    ]
+    command = program.commands[name].load() if name in program.commands else None
+    return command if isinstance(command, click.Group) else None
+
+
+def _has_option(command: click.Command | None, flag: str) -> bool:
+    return command is not None and any(flag in each.opts for each in command.params)

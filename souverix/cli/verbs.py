@@ -14,6 +14,9 @@ import click
 from souverix.cli.kinds import KINDS, MODULES
 from souverix.cli.session import Verbs
 
+#: High enough to match only typos. With difflib's default, "deployments" resembles "enrollments".
+MIN_SIMILARITY = 0.75
+
 
 class ResourceVerb(Verbs):
     """A verb, with a command for each kind of resource that it applies to."""
@@ -35,8 +38,10 @@ class ResourceVerb(Verbs):
         """Raises `click.UsageError` for a kind that does not exist, or that the verb does not apply to."""
         if word in KINDS:
             ctx.fail(f"`{self.name}` does not apply to {word!r}. {suggestion}")
-        if not suggestion and (similar := get_close_matches(word, KINDS, n=1)):
-            suggestion = f"Did you mean {similar[0]!r}?"
+        similar = get_close_matches(word, KINDS, cutoff=MIN_SIMILARITY)
+        applicable = [kind for kind in similar if self.get_command(ctx, kind)]
+        if not suggestion and applicable:
+            suggestion = f"Did you mean {applicable[0]!r}?"
         suggestion = suggestion or f"`{ctx.command_path} --help` lists the kinds."
         ctx.fail(f"No such kind {word!r}. {suggestion}")
 
@@ -57,7 +62,7 @@ get = ResourceVerb(
     "A kind may be singular or plural. A controller answers from the events that it has received, and lists show how"
     " old this state is. With -w, changes follow; a watch continues if its stream breaks or another replica takes"
     " over.\n\n"
-    "\b\nsouverixctl get nodes --domain region-a --subtree\nsouverixctl get node a1-gw-1 -o yaml\n"
+    "\b\nsouverixctl get nodes --domain region-a\nsouverixctl get node a1-gw-1 -o yaml\n"
     "souverixctl get attention -w",
 )
 describe = ResourceVerb(

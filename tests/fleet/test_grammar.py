@@ -65,12 +65,34 @@ def test_kubectl_habits_work(fleet: Fleet) -> None:
     assert 'default = "other"' in (fleet.directory / "users/contexts.toml").read_text()
 
 
+def test_a_node_summary_has_twelve_lines(fleet: Fleet) -> None:
+    fleet.add_node("edge-7")
+    fleet.root.ctl("set desired-state edge-7 --target-version 9.9")
+
+    lines = fleet.root.ctl("describe node edge-7 --summary").out.splitlines()
+
+    summary = {topic: text.strip() for topic, text in (line.split(":", 1) for line in lines)}
+    assert len(lines) == 12
+    assert summary["connectivity"] == "LIVE"
+    assert summary["version"].endswith("(desired: 9.9)")
+
+
+def test_a_command_does_not_reach_the_subdomains_that_a_read_includes(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    ctl("create domain cell --parent global")
+    ctl("create node n1 --domain cell")
+    fleet.advance(seconds=1)
+
+    assert "n1" in ctl("get nodes --domain global").out
+    assert "add --subtree" in ctl("command ping --domain global", code=ExitCode.NOT_FOUND).err
+
+
 def test_other_guesses_get_a_suggestion(fleet: Fleet) -> None:
     for guess, suggestion in {
         "rollout list": "get rollouts",
         "cordon edge-7": "set lifecycle edge-7 enter-maintenance --duration 4h --reason TEXT",
         "events": "get events",
-        "attention --domain global": "get attention",
+        "attention --domain global": "get attention --domain global",
         "node show edge-7": "describe node edge-7",
         "describe nodes/edge-7": "describe node edge-7",
         "label node/edge-7 rack=r12": "label node edge-7 rack=r12",
@@ -242,7 +264,7 @@ def test_a_zone_that_never_synced_has_an_unknown_number_of_nodes(fleet: Fleet) -
     root.ctl("set policy global/p --display-name P")
 
 
-def test_a_domain_includes_its_children_only_with_subtree(fleet: Fleet) -> None:
+def test_a_domain_includes_its_children_unless_excluded(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     zone.ctl("create policy zone/p --policy-version v1")
     fleet.add_node("edge-7", zone)
@@ -261,8 +283,8 @@ def test_a_domain_includes_its_children_only_with_subtree(fleet: Fleet) -> None:
         "streams": "zone",
         "audit": '"domain": "zone"',
     }.items():
-        assert text not in root.ctl(f"get {kind} --domain global -o json").out, kind
-        assert text in root.ctl(f"get {kind} --domain global --subtree -o json").out, kind
+        assert text not in root.ctl(f"get {kind} --domain global --no-subtree -o json").out, kind
+        assert text in root.ctl(f"get {kind} --domain global -o json").out, kind
 
 
 def test_lifting_an_approval_that_a_parent_requires_warns(fleet: Fleet) -> None:

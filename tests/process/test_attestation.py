@@ -55,7 +55,7 @@ healthy_s = 0.5
         zone("create", "policy", f"{ZONE}/base", "--target-version", "2.0", "--config", "port=1")
         wait_until(lambda: version() == "2.0", "the node is updated")
         wait_until(
-            lambda: "SUCCEEDED" in zone("describe", "node", NODE, "--summary").out,
+            lambda: "SUCCEEDED" in zone("describe", "node", NODE).out,
             "the node reports the update as finished",
         )
         updated = zone("create", "attestation", NODE, "--wait").out

@@ -155,7 +155,7 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     site.zone("set", "desired-state", NODE, "--target-version", "3")
     site.start_agent()
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
-    shown = site.top("describe", "node", NODE, "--summary").out
+    shown = site.top("describe", "node", NODE).out
     assert "statement by build, counter 3" in shown
     with console_of(site.top) as person:
         assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")

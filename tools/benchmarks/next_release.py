@@ -213,7 +213,7 @@ def memory() -> dict[str, float]:
         for version in "12":
             site.update("app", version, nodes)
         time.sleep(IDLE_S)
-        assert not key or "statement by" in site.ctl("describe", "node", _NODE, "--summary")
+        assert not key or "statement by" in site.ctl("describe", "node", _NODE)
         own = statistics.median(_resident_mib(agent.pid) for agent in agents)
         updating = statistics.median(_resident_mib(_child_of(agent.pid)) for agent in agents)
     return {

@@ -124,6 +124,12 @@ def _nodes_of_domain(
         )
         if nodes:
             nodes_by_domain[subdomain] = tuple(nodes)
+    if not nodes_by_domain and not include_subtree and state.authority.children_of(domain):
+        raise NotFound(
+            f"domain {domain} has no nodes of its own",
+            domain=domain,
+            next_step="add --subtree to target the nodes of its subdomains",
+        )
     if not nodes_by_domain:
         raise NotFound(f"domain {domain} has no nodes as known here", domain=domain)
     return nodes_by_domain

@@ -133,7 +133,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 
     \b
     souverixctl export fleet/
-    souverixctl export fleet/ --domain region-a --subtree
+    souverixctl export fleet/ --domain region-a
     """
     written, domain_directories = set(), set()
     for kind in KINDS.values():

@@ -84,11 +84,11 @@ def get_vulnerabilities(
     exit code is 0 whether vulnerabilities are found or not. `get affected-nodes ID` shows one with its nodes.
 
     \b
-    souverixctl get vulnerabilities --domain region-a --subtree --severity critical
+    souverixctl get vulnerabilities --domain region-a --severity critical
     souverixctl get vulnerabilities --node a1-gw-1 --suppressed
     souverixctl get vulnerabilities --artifact global/gateway-2-0
     """
-    selects_nodes = any(map(given.get, ("domain", "include_subtree", "node_filter")))
+    selects_nodes = any(map(given.get, ("domain", "node_filter")))
     if (node is not None) + (artifact is not None) + selects_nodes > 1:
         raise BadInput(
             "--node, --artifact and a domain or filter cannot be combined", "give one of them"
@@ -105,9 +105,7 @@ def get_vulnerabilities(
         if counts:
             session.output.line(f"vulnerabilities: {', '.join(counts)}")
         if artifact is None and not reply.coverage.nodes:
-            is_one_domain = given.get("domain") and not given.get("include_subtree")
-            hint = "; --subtree includes the domains below" if is_one_domain else ""
-            session.output.line(f"no node was checked{hint}")
+            session.output.line("no node was checked")
         for gap in reply.coverage.gaps:
             nodes = f" for {gap.nodes} of {counted(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")

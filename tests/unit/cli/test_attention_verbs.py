@@ -54,7 +54,7 @@ async def test_items_are_listed_with_cause_age_and_next_step(
     assert line.endswith("souverixctl get drift n1")
     assert "drift score 5" in line
     (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
-    assert (asked.domain, asked.include_subtree, asked.page_size) == ("", False, 20)
+    assert (asked.domain, asked.include_subtree, asked.page_size) == ("", True, 20)
 
 
 async def test_what_is_asked_is_sent_and_programs_get_the_reply(

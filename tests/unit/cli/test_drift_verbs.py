@@ -96,7 +96,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
         node_pb2.ListNodesResponse(nodes=[twin("mild", 1), twin("grave", 9)]),
     )
     address = await serve(controller)
-    ran = await ctl("get", "drift", "region-a", "--subtree", "--server", address)
+    ran = await ctl("get", "drift", "region-a", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "2 nodes with changes that are not included yet" in ran.err
     lines = ran.out.splitlines()
@@ -183,7 +183,9 @@ async def test_a_watch_shows_drift_as_it_comes_and_heals(
             Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl("get", "drift", "region-a", "--watch", "--server", await serve(controller))
+    ran = await ctl(
+        "get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller)
+    )
     assert "existing" in ran.out
     assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "3"]
     assert "no longer matches" in ran.err

@@ -7,9 +7,10 @@ from collections import defaultdict
 import click
 import pytest
 
-from souverix.cli import verbs
+from souverix.cli import suggestions, verbs
 from souverix.cli.kinds import KINDS
 from souverix.cli.program import program
+from tests.command_lines import misused
 from tests.unit.cli.scripted import ctl
 from tools.docs.commands import contexts
 
@@ -94,6 +95,22 @@ def test_a_domain_that_selects_comes_with_the_subtree() -> None:
     assert without == WITH_ONE_DOMAIN | rooted
 
 
+def test_reads_include_subdomains_by_default_and_writes_do_not() -> None:
+    for path, command in COMMANDS.items():
+        if subtree := options_of(command).get("--subtree"):
+            assert (subtree.default is True) == ("--dry-run" not in options_of(command)), path
+
+
+def test_every_suggested_command_exists() -> None:
+    assert set(suggestions.ACTIONS.values()) <= COMMANDS.keys()
+    for line in suggestions.EQUIVALENTS.values():
+        assert misused(program, line.split()) is None, line
+
+
+async def test_an_option_is_suggested_only_where_it_exists() -> None:
+    assert "--domain" not in (await ctl("describe", "node", "n1", "-n", "a1")).err
+
+
 @pytest.mark.parametrize(
     ("guess", "hint"),
     [
@@ -104,7 +121,16 @@ def test_a_domain_that_selects_comes_with_the_subtree() -> None:
         ("get domain a1 a2", "Give one name"),
         ("get xyz", "No such kind 'xyz'. `souverixctl get --help` lists the kinds."),
         ("get ndoes", "No such kind 'ndoes'. Did you mean 'nodes'?"),
-        ("delete peers", "`delete` does not apply to 'peers'. Use: souverixctl get"),
+        ("delete peers", "`delete` does not apply to 'peers'. Commands for this kind: get peers"),
+        ("get deployments", "`souverixctl get --help` lists the kinds."),
+        ("delete peerz", "`souverixctl delete --help` lists the kinds."),
+        ("approve enrollment zone/e1", "Use: souverixctl pki approve zone/e1"),
+        ("accept enrollment", "pki approve, pki reject."),
+        ("pause rollout zone/r1", "Use: souverixctl rollout pause zone/r1"),
+        ("create backup", "Use: souverixctl backup create"),
+        ("remove node n1 --dry-run", "Use: souverixctl delete node n1 --dry-run"),
+        ("watch nodes", "Use: souverixctl get nodes -w"),
+        ("watch ", "Use: souverixctl get \n"),
         ("wait node n1 --for mode=LIVE --timeout 30s", "--wait-timeout limits the wait (5m)"),
     ],
 )

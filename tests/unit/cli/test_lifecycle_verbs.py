@@ -211,7 +211,7 @@ async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
     ]  # fmt: skip
     [asked] = controller.requests(node_pb2.ListNodeEventsRequest)
     assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
-    timeline = (await ctl("describe", "node", "n1", "--summary", "--server", address)).out
+    timeline = (await ctl("describe", "node", "n1", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline
 
 

@@ -47,7 +47,7 @@ async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    ran = await ctl("describe", "node", "n1", "--summary", "--server", address)
+    ran = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
         "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
         "version of agent", "components.agent.configuration",
@@ -81,10 +81,9 @@ async def test_components_are_shown_with_their_health_and_last_update(
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
-    short = await ctl("describe", "node", "n1", "--summary", "--server", address)
-    row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
-    assert re.search(row, short.out)
     whole = await ctl("describe", "node", "n1", "--server", address)
+    row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
+    assert re.search(row, whole.out)
     for shown in ("- name: gateway", "health reason: disk almost full", "state: ROLLED_BACK"):
         assert shown in whole.out
 
@@ -109,9 +108,7 @@ async def test_software_is_shown_with_what_is_measured_and_verified(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
-    shown = (
-        await ctl("describe", "node", "n1", "--summary", "--server", await serve(controller))
-    ).out
+    shown = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
     assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +no: ", shown)
     assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", shown)
     assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", shown)
@@ -159,7 +156,7 @@ async def test_reports_stay_out_of_the_timeline_unless_asked_for(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    await ctl("describe", "node", "n1", "--summary", "--server", address)
+    await ctl("describe", "node", "n1", "--server", address)
     await ctl("describe", "node", "n1", "--reports", "--server", address)
     short, whole = known.requests(node_pb2.ListNodeEventsRequest)
     assert "actual_state" not in short.aspects
@@ -171,7 +168,7 @@ async def test_events_show_their_domain_after_a_move(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    in_one_domain = await ctl("describe", "node", "n1", "--summary", "--server", address)
+    in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
     moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
     known.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=moved))
@@ -195,9 +192,9 @@ async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
-    same = await ctl("describe", "node", "n1", "--summary", "--server", address)
+    same = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"policy +base +base v2.0 +-", same.out)
-    differs = await ctl("describe", "node", "n1", "--summary", "--server", address)
+    differs = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
 
 

@@ -69,7 +69,8 @@ async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
         node_pb2.ListReconnectsResponse(reconnects=own),
     )
     ran = await ctl(
-        "get", "reconnects", "--domain", "a", "--limit", "1", "-o", "name", "--server", await serve(controller),
+        "get", "reconnects", "--domain", "a", "--no-subtree", "--limit", "1", "-o", "name",
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.out.split() == ["n2"]
     assert "longer than 1" in ran.err

@@ -42,7 +42,7 @@ async def test_a_domain_without_nodes_does_not_look_clean(
 ) -> None:
     controller.on(api.ListVulnerabilitiesRequest, api.ListVulnerabilitiesResponse())
     ran = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
-    assert "no node was checked; --subtree" in ran.out
+    assert "no node was checked" in ran.out
 
 
 async def test_an_id_that_no_feed_has_is_unknown(

@@ -103,7 +103,7 @@ def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
     if spec and inventory and (differences := check_hardware(spec, inventory).differences):
         fields = " and ".join(each.field for each in differences)
         message = f"its hardware has another {fields} than expected"
-        step = f"describe node {node.id} --summary"
+        step = f"describe node {node.id}"
         yield node.condition(HARDWARE_DIFFERENT, node.now_ms, message, step, Severity.HIGH)
 
 

@@ -64,5 +64,5 @@ def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
             Severity.CRITICAL,
             context.now_ms,
             f"what is written here counts nowhere else, and stays in this log: {messages[0]}",
-            f"souverixctl get audit --domain {context.domain} --subtree",
+            f"souverixctl get audit --domain {context.domain}",
         )

@@ -90,7 +90,7 @@ def availability(
 
     \b
     souverixctl get availability
-    souverixctl get availability --month 2026-11 --domain region-a --subtree --out november.csv
+    souverixctl get availability --month 2026-11 --domain region-a --out november.csv
     """
     if (since and month) or (until and not since):
         raise BadInput("the period is not clear", "give --month, --since, or --since and --until")

@@ -263,10 +263,10 @@ def with_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
 def get_domains(session: Session, name: str, **given: Any) -> None:
     """List domains, parents before children, or show one. `federation status` shows them as a tree.
 
-    With --domain, the list has that domain and the domains directly in it.
+    With --domain and --no-subtree, the list has that domain and the domains directly in it.
 
     \b
-    souverixctl get domains --domain region-a --subtree
+    souverixctl get domains --domain region-a
     souverixctl get domain edge-zone-a3 -o yaml
     """
     if name and not DOMAINS.watches_one(given):

@@ -29,7 +29,7 @@ def list_secrets(session: Session, **given: Any) -> None:
     If the key of a secret is replaced, a controller that was retired, revoked or moved may be able to read it.
 
     \b
-    souverixctl get secrets --domain region-a --subtree
+    souverixctl get secrets --domain region-a
     """
     listing.send_list(session, secret_pb2.ListSecretsRequest(), given, COLUMNS, "no secrets")
 

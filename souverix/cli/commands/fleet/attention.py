@@ -102,7 +102,7 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
 
     \b
     souverixctl get attention
-    souverixctl get attention --domain region-a --subtree --kind node-drift
+    souverixctl get attention --domain region-a --kind node-drift
     souverixctl get attention --state acknowledged --state snoozed
     souverixctl get attention --domain edge-zone-a1 --as-of 2h
     souverixctl get attention --watch -o json

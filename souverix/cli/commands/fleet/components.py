@@ -195,7 +195,7 @@ def list_unverified(session: Session, **given: Any) -> None:
     """List nodes with a component that is not verified, or not measured.
 
     \b
-    souverixctl get unverified-nodes --domain region-a --subtree
+    souverixctl get unverified-nodes --domain region-a
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
     reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")

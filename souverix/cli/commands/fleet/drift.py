@@ -84,7 +84,7 @@ MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 )
 @click.argument("target", metavar="[DOMAIN|NODE]", default="")
 @projections.domain_option
-@option("--subtree", "Include the domains below.")
+@options.subtree_option
 @projections.node_options()
 @projections.window_options()
 @listing.options(watch=True, of_nodes=True)
@@ -93,7 +93,7 @@ def get_drift(
     session: Session,
     target: str,
     domain: str | None,
-    subtree: bool,
+    include_subtree: bool,
     watch: bool,
     limit: int,
     **selected: Any,
@@ -106,7 +106,7 @@ def get_drift(
 
     \b
     souverixctl get drift
-    souverixctl get drift region-a --subtree
+    souverixctl get drift region-a
     souverixctl get drift a1-gw-1
     souverixctl get drift edge-zone-a1 --watch
     souverixctl get drift edge-zone-a1 --as-of 2h
@@ -116,7 +116,7 @@ def get_drift(
     target = projections.one_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
-    domains = None if is_node else _domains(session, target, subtree, limit, selected)
+    domains = None if is_node else _domains(session, target, include_subtree, limit, selected)
     if domains is None:
         try:
             _show_node(session, target.removeprefix("nodes/"), watch, selected)
@@ -124,16 +124,16 @@ def get_drift(
             if refused.code in MAYBE_A_NODE and not is_node:
                 refused.next_step = (
                     f"{target} is neither a domain nor a node that you can see: `souverixctl get domains` and"
-                    " `souverixctl get nodes --subtree` list them"
+                    " `souverixctl get nodes` list them"
                 )
             raise
     elif watch:
-        request = nodes_of(domains, domain, subtree, DRIFTING, selected)
+        request = nodes_of(domains, domain, include_subtree, DRIFTING, selected)
         if request.include_members:
             session.output.warn("a watch leaves out the members of clusters that live elsewhere")
-        _watch(session, domain=domain, include_subtree=subtree, filter=request.filter)
+        _watch(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
     else:
-        _show_domains(session, domains, domain, subtree, limit, selected)
+        _show_domains(session, domains, domain, include_subtree, limit, selected)
 
 
 def _domains(

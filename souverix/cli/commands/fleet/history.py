@@ -281,7 +281,7 @@ def get_events(session: Session, name: str, **given: Any) -> None:
 
     \b
     souverixctl get events a1-gw-1 --since 7d
-    souverixctl get events --domain region-a --subtree --filter tags:lab --kind update --kind drift
+    souverixctl get events --domain region-a --filter tags:lab --kind update --kind drift
     """
     request = node_pb2.ListEventsRequest(node=options.short_name(name))
     empty_note = f"no events since {format_time(given['start_time'])}"

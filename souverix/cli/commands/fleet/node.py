@@ -16,7 +16,7 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.compliance import compliance_text
 from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
 from souverix.cli.commands.fleet.history import event_columns, event_content, show_changes
-from souverix.cli.commands.fleet.nodes import NODES, trust_score
+from souverix.cli.commands.fleet.nodes import NODES, health, last_seen, mode, trust_score
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time
@@ -24,6 +24,8 @@ from souverix.cli.results import (
     Columns,
     age,
     coloured,
+    labels,
+    marks,
     note_freshness,
     present,
     present_details,
@@ -134,7 +136,7 @@ REASONS: Columns = {
     default=20,
 )
 @option("--reports", "Include the node's own reports in the timeline.")
-@option("--summary", "Leave out the list of all fields.")
+@option("--summary", "Show only the node's status, in about twelve lines.")
 def describe_node(
     session: Session,
     name: str,
@@ -156,6 +158,9 @@ def describe_node(
         options.refuse_others("--why", "name", "field")
         _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
+    if summary:
+        options.refuse_others("--summary", "name", "summary", "as_of_time")
+        events = 0
     reply, node = NODES.fetch(session, name, **as_of)
     query = node_pb2.ListNodeEventsRequest(
         name=name,
@@ -169,9 +174,11 @@ def describe_node(
         return
     if as_of_time:
         session.output.note(f"state as known at {format_time(as_of_time)}")
-    if not summary:
-        present_details(session, reply, node)
-        session.output.line()
+    if summary:
+        _show_summary(session, node)
+        return
+    present_details(session, reply, node)
+    session.output.line()
     show_table(session, NODES.columns, [node])
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(node), "")
@@ -201,6 +208,35 @@ def describe_node(
     if events:
         show_changes(session, node, events, as_of_time)
         _show_timeline(session, timeline)
+
+
+def _show_summary(session: Session, node: node_pb2.Node) -> None:
+    """Shows a node's status, one topic per line."""
+    desired, actual = node.effective_desired_state.desired_state, node.actual_state
+    lines: dict[str, list[Cell]] = {
+        "node": [node.id, marks(node)],
+        "domain": [node.domain],
+        "labels": [labels(node) or "none"],
+        "connectivity": [mode(node)],
+        "last seen": [last_seen(node)],
+        "lifecycle": [word(node.lifecycle, "phase")],
+        "health": [health(node), actual.runtime.health_reason],
+        "version": [_actual_and_desired(actual.reported_version, desired.target_version)],
+        "configuration": [_actual_and_desired(_digest(actual), _digest(desired))],
+        "drift": [word(node.drift, "state")],
+        "trust score": [trust_score(node)],
+        "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
+    }
+    width = max(map(len, lines)) + 1
+    for topic, cells in lines.items():
+        session.output.line(
+            f"{topic}:".ljust(width), *([each for each in cells if each] or ["unknown"])
+        )
+
+
+def _actual_and_desired(actual: str, desired: str) -> str:
+    difference = f" (desired: {desired})" if desired not in ("", actual) else ""
+    return (actual or "not reported") + difference
 
 
 def _last_known_good(node: node_pb2.Node) -> str:

@@ -167,7 +167,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     """List or count nodes, or show one.
 
     \b
-    souverixctl get nodes --domain region-a --subtree --filter "mode = AUTONOMOUS AND tags:lab"
+    souverixctl get nodes --domain region-a --filter "mode = AUTONOMOUS AND tags:lab"
     souverixctl get nodes -l site=harbour -w
     souverixctl get nodes --order-by "score desc" --limit 20
     souverixctl get nodes --count-by version
@@ -187,11 +187,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT)[1].domain
-    excludes_subtree = given["domain"] and not given["include_subtree"]
-    empty_note = (
-        "no nodes; --subtree includes the domains below" if excludes_subtree else "no nodes"
-    )
-    show = partial(listing.send_list, session, request, given, NODES.columns, empty_note, name)
+    show = partial(listing.send_list, session, request, given, NODES.columns, "no nodes", name)
     if not given["watch"]:
         is_basic = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if is_basic else node_pb2.NODE_VIEW_FULL

@@ -111,8 +111,6 @@ def advice(session: Session, name: str) -> None:
             session.output.line(*row)
         if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
             nodes = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
-            session.output.note(
-                f"see souverixctl get nodes --domain {domain} --subtree --filter '{nodes}'"
-            )
+            session.output.note(f"see souverixctl get nodes --domain {domain} --filter '{nodes}'")
 
     present(session, reply, show)

@@ -65,7 +65,7 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
     \b
     souverixctl get reconnects
     souverixctl get reconnects a1-gw-1 --watch
-    souverixctl get reconnects --domain edge-zone-a1 --subtree --running
+    souverixctl get reconnects --domain edge-zone-a1 --running
     """
     request = node_pb2.ListReconnectsRequest()
     fill(request, given)

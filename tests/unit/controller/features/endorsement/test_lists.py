@@ -141,13 +141,13 @@ async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> N
         Key("north", "nodes/boxed", TPM_BINDING),
         tpm_pb2.TpmBinding(endorsement_key=key(1), evidence="TPM_EVIDENCE_LISTED"),
     )
-    said = await run(root, "describe node boxed --summary")
+    said = await run(root, "describe node boxed")
     assert f"on the list of north endorsement key hardware proves {key(1)}" in said
     assert key(1) in await run(root, "describe node boxed --why keys -o json")
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
     await run(root, f"delete endorsement-key north/{key(1)[:20]}")
-    assert "hardware proves" not in await run(root, "describe node boxed --summary")
+    assert "hardware proves" not in await run(root, "describe node boxed")
 
     async def is_found() -> bool:
         return "boxed" in await run(root, "get nodes --filter 'keys = UNPROVED_TPM'")
