@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Includes directories, because they change when a file is deleted. `proto` itself is left out: it is a target.
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
-SOURCES := controller federation souverix tools tests hatch_build.py
+SOURCES := controller federation souverix tools tests client/examples hatch_build.py
 
 # venv writes this file last, so an environment whose creation was interrupted does not have it.
 VENV := $(BIN)/activate
@@ -78,7 +78,7 @@ lint: setup ## check style, types, imports between packages, and the .proto file
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* $(filter-out %.jq,$(wildcard souverix/node/updaters/*)) deploy/examples/interconnect/interconnect deploy/compose/*.sh deploy/ansible/roles/souverix/files/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* client/examples/*/*.sh $(filter-out %.jq,$(wildcard souverix/node/updaters/*)) deploy/examples/interconnect/interconnect deploy/compose/*.sh deploy/ansible/roles/souverix/files/*.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code

@@ -6,7 +6,8 @@ lint:
     - STANDARD
     - COMMENTS
   ignore:
-    # etcd's contract, not ours: its names are fixed.
+    # Google's and etcd's contracts, whose names are fixed.
+    - proto/google
     - proto/souverix/etcdrpc
 breaking:
   use:

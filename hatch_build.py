@@ -59,7 +59,9 @@ def generate(root: Path) -> int:
     Raises `RuntimeError` if one does not compile, or if a kind of event is not declared. Nothing is changed then.
     """
     proto_dir = root / "proto"
-    sources = sorted(str(path.relative_to(proto_dir)) for path in proto_dir.rglob("*.proto"))
+    # The code for proto/google comes from googleapis-common-protos.
+    own_files = proto_dir.glob("souverix/**/*.proto")
+    sources = sorted(str(path.relative_to(proto_dir)) for path in own_files)
     with tempfile.TemporaryDirectory() as scratch:
         if sources:
             _compile(proto_dir, sources, Path(scratch))

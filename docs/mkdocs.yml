@@ -62,7 +62,7 @@ nav:
           - how-to/work-in-the-console.md
           - how-to/read-the-graph.md
           - how-to/share-the-console.md
-          - how-to/use-the-python-client.md
+          - how-to/use-the-api.md
           - how-to/manage-the-fleet-as-files.md
       - Nodes:
           - how-to/enroll-machines.md

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from controller.auth.roles import Role
@@ -75,6 +76,13 @@ METHODS: Final = {
     for method in _BY_REQUEST.values()
     if (rule := _rule_of(method)) is not None
 }
+
+#: The full names of the methods that the contract declares free of side effects.
+READ_METHODS: Final = frozenset(
+    _name_of(method)
+    for method in _BY_REQUEST.values()
+    if method.GetOptions().idempotency_level == MethodOptions.NO_SIDE_EFFECTS
+)
 
 
 def method_of(request: Message) -> str:

@@ -25,6 +25,7 @@ from controller.auth.client_identity import (
     set_current_identity,
 )
 from controller.auth.identities import VerifiedIdentity
+from controller.auth.methods import OPEN_SERVICES, READ_METHODS
 from controller.auth.scope import updated
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, status_of
@@ -62,21 +63,6 @@ REFUSALS_BURST = 20
 
 #: Maximum length of a refusal's text, in characters: the text may quote what the caller sent.
 MAX_TEXT_LENGTH = 1024
-
-#: Prefixes of methods that only read. Their refusals are not audited, unless the caller
-#: itself was refused or lacks the permission.
-READ_PREFIXES = (
-    "Get",
-    "List",
-    "Watch",
-    "Find",
-    "Download",
-    "Verify",
-    "Connect",
-    "ServerReflection",
-    "Check",
-    "Preview",
-)
 
 
 def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
@@ -138,6 +124,13 @@ def refusal_in(error: Exception) -> Refusal | None:
     if isinstance(error, (FederationError, BundleRefused)):
         return error
     return error if isinstance(error, ServiceError) and error.code in _REFUSAL_CODES else None
+
+
+def _audits_every_refusal(method: str) -> bool:
+    """Returns False for reads and sessions, which are audited only if authentication or authorization fails."""
+    return not (
+        method in READ_METHODS or method.startswith(OPEN_SERVICES) or method.endswith("/Connect")
+    )
 
 
 _DENIAL_CODES = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
@@ -448,10 +441,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if status_of(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
-        is_read = method.rpartition("/")[2].startswith(READ_PREFIXES)
         refusal = refusal_in(error)
         if refusal is not None and (
-            not is_read or isinstance(refusal, (ClientRefused, AccessDenied))
+            _audits_every_refusal(method) or isinstance(refusal, (ClientRefused, AccessDenied))
         ):
             # The request may be refused before its caller is identified, and the principal may be malformed
             # too.

@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 import grpc
+from google.api.field_behavior_pb2 import OUTPUT_ONLY, field_behavior
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -132,15 +133,12 @@ def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
 
 @cache
 def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
-    """Returns the fields of a type that are or hold enums, other than in maps. Of a resource, it returns only those
-    that clients write.
-    """
-    names = kind.fields_by_name
-    is_resource = "name" in names and "etag" in names and "request_id" not in names
+    """Returns the fields of a type that are or hold enums, except maps and output-only fields."""
     enum_fields = []
     for field in kind.fields:
         path, inner = f"{prefix}{field.name}", field.message_type
-        if is_resource and field.name not in ("spec", "desired_state"):
+        options: Any = field.GetOptions().Extensions
+        if OUTPUT_ONLY in options[field_behavior]:
             continue
         values: dict[int, str] = {}
         below: tuple[_EnumField, ...] = ()

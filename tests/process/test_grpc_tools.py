@@ -63,6 +63,7 @@ def test_grpcurl_lists_and_describes_every_service(
     for service in SERVICES:
         assert service in run(*grpcurl, "describe", service)
     assert "// Target nodes of a command" in run(*grpcurl, "describe", "souverix.v1.Targets")
+    assert "field_behavior) = OUTPUT_ONLY" in run(*grpcurl, "describe", "souverix.v1.Node")
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc_tools
+from google.api import field_behavior_pb2
 from google.protobuf.descriptor_pb2 import (
     DescriptorProto,
     EnumDescriptorProto,
@@ -22,6 +23,7 @@ from google.protobuf.descriptor_pb2 import (
     FileDescriptorProto,
     FileDescriptorSet,
     MethodDescriptorProto,
+    MethodOptions,
     ServiceDescriptorProto,
 )
 
@@ -46,6 +48,11 @@ SCOPES = {
     options_pb2.SCOPE_ANY: " in any domain",
     options_pb2.SCOPE_PARENT: " in the parent domain",
     options_pb2.SCOPE_BOTH: " in both domains",
+}
+
+BEHAVIORS = {
+    field_behavior_pb2.REQUIRED: "Required.",
+    field_behavior_pb2.OUTPUT_ONLY: "Output only.",
 }
 
 _SCALARS = {
@@ -133,6 +140,7 @@ def _index(contract: Contract) -> str:
         "# API reference",
         "",
         "The API is gRPC. Each page shows one file of `proto/souverix/`: its service, then its messages and enums.",
+        "[Use the API](../../how-to/use-the-api.md) introduces the core services, and has examples.",
         "",
         "The column *caller* names the least role that the caller needs. The role must be valid in the domain of the",
         "request, unless the column names another one. Some methods are for machines only: controllers, nodes, relays,",
@@ -176,6 +184,8 @@ def _service(
         gives = _link(contract, file, method.output_type)
         streams = ("stream of " * method.client_streaming, "stream of " * method.server_streaming)
         about = cell(comments[(*path, SERVICE_METHOD, at)])
+        if method.options.idempotency_level == MethodOptions.NO_SIDE_EFFECTS:
+            about = f"**No side effects.** {about}"
         caller = _caller_of(method)
         yield f"| `{method.name}` | {caller} | {streams[0]}{takes} | {streams[1]}{gives} | {about} |"
 
@@ -206,6 +216,10 @@ def _message(
     for at, field in enumerate(message.field):
         kind = _type(contract, file, field, entries)
         about = cell(comments[(*path, MESSAGE_FIELD, at)])
+        options: Any = field.options.Extensions
+        for behavior in options[field_behavior_pb2.field_behavior]:
+            label = BEHAVIORS[behavior]
+            about = f"**{label}** {about.replace(label, '').strip()}"
         if field.HasField("oneof_index") and not field.proto3_optional:
             about = f"One of `{message.oneof_decl[field.oneof_index].name}`. {about}"
         yield f"| `{field.name}` = {field.number} | {kind} | {about} |"

@@ -14,7 +14,7 @@ from souverix.v1 import command_pb2, node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "use-the-python-client.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "use-the-api.md"
 UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
 DONE = command_pb2.DELIVERY_STATE_SUCCEEDED
 PENDING = command_pb2.DELIVERY_STATE_PENDING

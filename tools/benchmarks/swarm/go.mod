@@ -5,6 +5,7 @@ go 1.25.0
 tool google.golang.org/protobuf/cmd/protoc-gen-go
 
 require (
+	google.golang.org/genproto/googleapis/api v0.0.0-20260526163538-3dc84a4a5aaa
 	google.golang.org/grpc v1.83.2
 	google.golang.org/protobuf v1.36.11
 )

@@ -29,8 +29,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from controller.auth.bindings import Principal
+from controller.auth.methods import READ_METHODS, method_of
 from controller.auth.roles import Role
-from controller.rpc.calls import READ_PREFIXES
 from souverix.v1 import rollout_pb2
 from tests.release.fuzzing.isolation.guesses import (
     FOREIGN_DIGESTS,
@@ -365,7 +365,7 @@ class HostileZone(RuleBasedStateMachine):
         if (
             currently_in_test_context()
             and not answer.refusal
-            and not method.startswith(READ_PREFIXES)
+            and method_of(request) not in READ_METHODS
         ):
             note(told)
         assert MARK not in answer.text, told

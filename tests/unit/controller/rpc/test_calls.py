@@ -225,7 +225,10 @@ async def test_a_stream_whose_caller_does_not_read_and_goes_is_closed(calling: C
     await until(lambda: calling.service.open_streams == 0, "the end of the stream")
 
 
-async def test_refused_changes_are_audited_and_refused_reads_are_not(calling: Calling) -> None:
+async def test_refused_changes_are_audited_and_refused_reads_are_not(
+    calling: Calling, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "READ_METHODS", {"/test.Service/GetThing"})
     calling.service.raises = OutOfReach("not yours", domain="elsewhere")
     await refusal(calling.unary("GetThing"))
     await refusal(calling.unary(metadata=(("souverix-principal", "user:mallory"),)))

@@ -1,4 +1,4 @@
-"""Calls write methods and checks their audit entries."""
+"""Calls write methods and checks their audit entries and field annotations."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from controller.auth.methods import CONTRACT
+from controller.auth.methods import CONTRACT, READ_METHODS
 from souverix.v1 import audit_pb2
+from tests.unit.controller.field_behavior import check_output_only, check_required
 from tools.lab.stubs import Stub
 
 METHODS = {
@@ -17,6 +18,7 @@ METHODS = {
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
+READS = METHODS.keys() & {name.rpartition("/")[2] for name in READ_METHODS}
 #: They carry events or files, and change no value themselves.
 WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle"}
 OF_REPLICAS = {"DeleteReplica"}
@@ -37,9 +39,16 @@ class Auditor:
             request.MergeFrom(type(request)(reason=why))
         else:
             metadata.append(("souverix-reason", why))
-        sent = iter([request]) if described.client_streaming else request
-        call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
-        return [each async for each in call] if described.server_streaming else await call
+
+        async def send(message: Any) -> Any:
+            sent = iter([message]) if described.client_streaming else message
+            call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
+            return [each async for each in call] if described.server_streaming else await call
+
+        if method not in READS:
+            await check_required(send, request)
+            await check_output_only(send, request)
+        return await send(request)
 
     async def __call__(self, method: str, verb: str, change: str, /, **fields: Any) -> Any:
         """`change` is a part of "FIELD: OLD -> NEW"."""

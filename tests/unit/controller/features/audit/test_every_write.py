@@ -15,7 +15,6 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.app import FEATURES
 from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
-from controller.rpc.calls import READ_PREFIXES
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
 from federation.events.chain import chain_start, extend, seal
@@ -36,6 +35,7 @@ from tests.unit.controller.features.advisories.vex.signing import exemption, sig
 from tests.unit.controller.features.audit.auditor import (
     METHODS,
     OF_REPLICAS,
+    READS,
     Auditor,
 )
 from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
@@ -46,11 +46,11 @@ from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tools.lab.swtpm import Maker
 from tools.lab.waiting import until
 
-#: Further methods that change nothing. The last two only wake the controller's own work.
-READS = ("Explain", "Count", "Plan", "Report", "WhoAmI", "SyncNow", "RequestSecretKey")
+#: Their side effects change no resource: they wake the controller's own work, or record the caller's trust bundle.
+UNAUDITED = ("SyncNow", "RequestSecretKey", "GetTrustBundle")
 #: They change nothing either. The tests of tunnels check their entries.
 TUNNELS = ("ReadLogs", "ForwardPort", "AttachTunnel")
-WRITES = {name for name in METHODS if not name.startswith((*READ_PREFIXES, *READS, *TUNNELS))}
+WRITES = METHODS.keys() - {*READS, *UNAUDITED, *TUNNELS}
 
 OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}
 OF_CERTIFICATES = {

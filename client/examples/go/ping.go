@@ -1,0 +1,57 @@
+// Ping pings a node and watches the result.
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"log"
+	"os"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	api "souverix.example/client/gen/souverix/v1"
+)
+
+func main() {
+	if len(os.Args) != 4 {
+		log.Fatal("usage: ping ADDRESS TLS_DIR NODE")
+	}
+	address, dir, node := os.Args[1], os.Args[2], os.Args[3]
+
+	identity := must(tls.LoadX509KeyPair(dir+"/identity.pem", dir+"/identity.pem"))
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(must(os.ReadFile(dir + "/roots.pem")))
+	mtls := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{identity}, RootCAs: roots})
+	conn := must(grpc.NewClient(address, grpc.WithTransportCredentials(mtls)))
+	defer conn.Close()
+
+	ctx := context.Background()
+	commands := api.NewCommandServiceClient(conn)
+	issued := must(commands.IssueCommand(ctx, &api.IssueCommandRequest{
+		Targets: &api.Targets{Nodes: []string{node}},
+		Action:  &api.Action{Action: &api.Action_Ping{Ping: &api.Ping{}}},
+	}))
+
+	// The stream ends when the command has finished on every target.
+	stream := must(commands.WatchDeliveries(ctx, &api.WatchDeliveriesRequest{Name: issued.Command.Name}))
+	for {
+		update, err := stream.Recv()
+		if err == io.EOF {
+			return
+		}
+		if delivery := must(update, err).GetChanged(); delivery != nil {
+			fmt.Println(delivery.Node, delivery.State)
+		}
+	}
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}

@@ -1,0 +1,46 @@
+"""The API guide's examples issue a command and watch its result."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import find_program
+from tests.process.api_examples import check_example, copy_sources, example_federation
+from tools.docs.sources import ROOT
+from tools.lab.federation import LocalFederation
+
+EXAMPLES = ROOT / "client" / "examples"
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
+    with example_federation(tmp_path_factory.mktemp("federation")) as federation:
+        yield federation
+
+
+@pytest.mark.usefixtures("grpcurl_binary")
+def test_grpcurl_example(federation: LocalFederation) -> None:
+    check_example(federation, EXAMPLES / "grpcurl" / "ping.sh")
+
+
+def test_python_example(federation: LocalFederation) -> None:
+    check_example(federation, sys.executable, EXAMPLES / "python" / "ping.py")
+
+
+@pytest.mark.timeout(900)  # With an empty cache, Go compiles gRPC and both plugins.
+def test_go_example_with_the_output_of_buf_generate(
+    federation: LocalFederation, buf_binary: Path, tmp_path: Path
+) -> None:
+    go = (find_program("go"), "-C", tmp_path / "client")
+    copy_sources(tmp_path)
+
+    subprocess.run([buf_binary, "generate"], cwd=tmp_path, check=True)
+    # With -trimpath, the build cache does not depend on the temporary directory.
+    subprocess.run([*go, "build", "-trimpath", "-o", "ping", "./examples/go"], check=True)
+
+    check_example(federation, tmp_path / "client" / "ping")

@@ -1,0 +1,21 @@
+"""The API guide's TypeScript example works with its packages from npm."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from tests.conftest import find_program
+from tests.process.api_examples import check_example, copy_sources, example_federation
+
+
+def test_typescript_example(buf_binary: Path, tmp_path: Path) -> None:
+    copy_sources(tmp_path)
+    example = tmp_path / "client" / "examples" / "typescript"
+    install = ("install", "--ignore-scripts", "--no-audit")
+
+    subprocess.run([find_program("npm"), *install], cwd=example, check=True)
+    subprocess.run([buf_binary, "generate"], cwd=example, check=True)
+
+    with example_federation(tmp_path / "federation") as federation:
+        check_example(federation, example / "node_modules/.bin/tsx", example / "ping.ts")
