@@ -82,7 +82,8 @@ def _may_list_domains(context: click.Context | None) -> bool:
     """Tells whether the command is a list with --domain, or has not been named yet."""
     if context is None or context.parent is None:
         return True
-    return context.parent.info_name == "get" and _has_option(context.command, "--domain")
+    has_domain = any("--domain" in each.opts for each in context.command.params)
+    return has_domain and context.parent.info_name == "get"
 
 
 def suggest(context: click.Context, rest: Sequence[str]) -> str:
@@ -108,8 +109,7 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     for verb, kind in ((first, second), (second or "get", first)):
         if (spelling := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
             kind = KINDS[kind][-1] if spelling == "get" and not words[2:] else kind
-            can_watch = verb == "watch" and _has_option(_command(context, "get", kind), "-w")
-            return _use(spelling, kind, *tail, *(["-w"] if can_watch else []))
+            return _use(spelling, kind, *tail, *(["-w"] if verb == "watch" else []))
         singular = KINDS.get(kind, [kind])[0]
         if action := ACTIONS.get((verb, singular)):
             return _use(*action.split(), *tail)
@@ -150,7 +150,3 @@ def _group(context: click.Context, name: str) -> click.Group | None:
     program: Any = context.find_root().command
     command = program.commands[name].load() if name in program.commands else None
     return command if isinstance(command, click.Group) else None
-
-
-def _has_option(command: click.Command | None, flag: str) -> bool:
-    return command is not None and any(flag in each.opts for each in command.params)

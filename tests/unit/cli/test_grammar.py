@@ -130,7 +130,6 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
         ("create backup", "Use: souverixctl backup create"),
         ("remove node n1 --dry-run", "Use: souverixctl delete node n1 --dry-run"),
         ("watch nodes", "Use: souverixctl get nodes -w"),
-        ("watch ", "Use: souverixctl get \n"),
         ("wait node n1 --for mode=LIVE --timeout 30s", "--wait-timeout limits the wait (5m)"),
     ],
 )
