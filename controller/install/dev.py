@@ -116,7 +116,7 @@ async def _run(directory: Path, address: str) -> None:
         click.echo(
             _READY.format(
                 address=address,
-                console=await console.first_line() or " ".join(console.log_tail().split()),
+                console=await _console_status(console),
                 node=NODE,
                 domain=DOMAIN,
                 directory=directory,
@@ -124,6 +124,12 @@ async def _run(directory: Path, address: str) -> None:
             )
         )
         await first_done(controller.fail_on_exit(), node.fail_on_exit())
+
+
+async def _console_status(console: _Child) -> str:
+    """Returns the console's URL, or its explanation of why it did not start."""
+    url = await console.first_line()
+    return url or console.log_tail().removeprefix("error: ").replace("\n", "; ")
 
 
 def _find_program(name: str, package: str) -> list[str]:
@@ -164,7 +170,8 @@ def _write_settings(directory: Path, address: str) -> None:
         "node": NODE,
         "controllers": [address],
         "state_dir": "node",
-        "tunnels": {"logs": {"agent": str(directory / "node.log")}},
+        # The default logs include the journal of a real agent on this host.
+        "tunnels": {"default_logs": False, "logs": {"souverix": str(directory / "node.log")}},
     }
     for name, settings in (("controller", controller), ("node", node)):
         (directory / f"{name}.toml").write_text(tomlkit.dumps(settings), encoding="utf-8")
