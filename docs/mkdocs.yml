@@ -35,9 +35,9 @@ nav:
   - Start:
       - README.md
       - start/what-it-is.md
+      - start/install.md
       - start/quick-start.md
       - start/tour.md
-      - start/by-hand.md
       - start/first-rollout.md
       - start/production.md
   - How to:

@@ -16,7 +16,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
-ZONE, NODE = "edge-zone-a1", "interconnect-1"
+ZONE, NODE = "dev", "interconnect-1"
 
 
 @pytest.fixture
