@@ -132,6 +132,11 @@ class LogSection:
     abandon: str = ""
     access: EtcdAccessSection = field(default_factory=EtcdAccessSection)
 
+    @property
+    def is_supervised_etcd(self) -> bool:
+        """Whether the controller runs `etcd_binary`, alone or as a cluster member."""
+        return self.kind == "etcd" and not self.endpoints
+
 
 @dataclass(frozen=True, slots=True)
 class TrustSection:

@@ -29,15 +29,7 @@ from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
 from controller.eventlog.etcd.program import etcd_environment, find_etcd
-from controller.eventlog.membership import ClusterMember
-from controller.scheduling.steady_clock import utc_now
-from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
-from souverix.trust.certificates import to_pem
-from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import write_file
-from souverix.trust.identity import Kind
-from souverix.trust.keys import new_tls_key
-from souverix.trust.keys import to_pem as key_to_pem
+from controller.eventlog.membership import ClusterMember, Membership
 
 START_TIMEOUT_S = 30.0
 """Time limit for etcd to become healthy. After a crash, it needs seconds to replay a large log."""
@@ -68,8 +60,6 @@ OUTPUT_BYTES = 4 * 1024 * 1024
 """If etcd's output file is larger than this, a start begins a new file and keeps one old one."""
 OUTPUT_TAIL_LINES = 5
 """Number of lines of etcd's output that an error quotes."""
-_TRUST_DOMAIN = "embedded.internal"
-"""This name is used only in the certificates of the embedded etcd."""
 _MEMBER_ENVIRONMENT = {
     "NO_PROXY": "*",
     # A member may connect from another address than the one at which it is reached.
@@ -125,7 +115,7 @@ class EmbeddedEtcd:
             self._tls = (
                 member.membership.issue(member.address, tls) if member else make_certificates(tls)
             )
-        except (FilesUnusable, OSError) as error:
+        except OSError as error:
             raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
         if member is not None:
             _log.info("waiting for a majority of etcd's members", extra={"member": member.address})
@@ -287,25 +277,9 @@ def _free_ports() -> tuple[int, int]:
 
 
 def make_certificates(directory: Path) -> TlsFiles:
-    """Create a root, whose key is not stored, and one certificate for client and server. Replaces earlier files.
+    """Creates a CA, whose key is not stored, and one certificate for client and server. Replaces earlier files.
 
-    So only users who can read the controller's data directory can connect to its etcd. The certificates are valid for
-    more than a year; a controller restarts more often than that. Raises `FilesUnusable`.
+    Only users who can read `directory` can connect to etcd. The certificates do not expire, because a controller can
+    run for years. Raises `OSError`.
     """
-    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    now = utc_now()
-    root = new_root(new_tls_key(), _TRUST_DOMAIN, "etcd", now)
-    key = new_tls_key()
-    leaf = root.issue(
-        key.public_key(),
-        Kind.CONTROLLER,
-        "etcd",
-        now,
-        life=MAX_LEAF_LIFETIME,
-        servers=ServerNames(ip=["127.0.0.1"]),
-    )
-    files = TlsFiles(directory / "ca.pem", directory / "cert.pem", directory / "key.pem")
-    write_file(files.authority, to_pem(root.certificates), private=False)
-    write_file(directory / "cert.pem", to_pem([leaf]), private=False)
-    write_file(directory / "key.pem", key_to_pem(key), private=True)
-    return files
+    return Membership.of_new_cluster().issue("127.0.0.1:0", directory)

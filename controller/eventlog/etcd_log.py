@@ -89,7 +89,8 @@ class EtcdLog:
     """
 
     def __init__(self, access: Access, prefix: str, *, own_directory: Path | None = None) -> None:
-        self._etcd = Etcd(access)
+        with as_log_errors():
+            self._etcd = Etcd(access)
         self._own_directory = own_directory
         self._layout = Layout(prefix.rstrip("/"))
         self._reader = CommitReader(self._etcd, self._layout)

@@ -16,9 +16,9 @@ import pwd
 import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import click
 from cryptography import x509
@@ -26,13 +26,15 @@ from cryptography import x509
 from controller.config.file import load_config
 from controller.config.named_files import KEY_DIRECTORY, NamedFile
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.eventlog.errors import LogError
+from controller.install.log_options import LogOptions, log_options
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_of
-from souverix.diagnosis.service import Service
+from souverix.diagnosis.service import Service, why_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, start_service
@@ -54,6 +56,9 @@ SERVICE_USER = "souverix"
 
 #: The directory that the unit lets the service write.
 DATA_ROOT = Path("/var/lib/souverix")
+
+#: Exists while the service of Debian's etcd-server package is enabled.
+DEBIAN_ETCD_SERVICE = Path("/etc/systemd/system/multi-user.target.wants/etcd.service")
 
 #: The units of the packages take settings and variables from such files. That of the agent runs as root.
 _READ_BY_UNITS = (".toml", ".env")
@@ -78,10 +83,9 @@ address = {address}
 # For those who come with a token.
 enrollment_address = {enrollment_address}
 
-# `souverix-controller move-log` changes this for several replicas.
+# To change the backend, or before adding replicas, run `souverix-controller move-log`.
 [log]
-kind = "sqlite"
-
+{log}
 # Its certificate and the authority of its domain are in data_dir/keys.
 [tls]
 [authority]
@@ -131,6 +135,7 @@ installation_options = combined(
         type=_DIRECTORY,
         default="/var/backups/souverix",
     ),
+    log_options,
     new_key_option("--authority-key", "the key of the domain's authority", for_service=True),
     option("--no-start", "Do not start the service."),
     option(
@@ -156,7 +161,14 @@ class Installation:
     backup_dir: Path
     no_start: bool
     wait_s: float
+    log: LogOptions
     authority_key: KeyUri | None = None
+
+    @classmethod
+    def from_options(cls, domain: str, **options: Any) -> Self:
+        """Returns the installation of `domain` that the values of `installation_options` describe."""
+        log = LogOptions(**{field.name: options.pop(field.name) for field in fields(LogOptions)})
+        return cls(domain, log=log, **options)
 
     @property
     def settings_file(self) -> Path:
@@ -188,12 +200,26 @@ class Installation:
             )
         return config
 
-    def begin(self) -> None:
-        """Makes the directories. Raises `click.ClickException` if another controller has left files in them, and
-        `click.UsageError`.
+    def preflight(self) -> dict[str, Any]:
+        """Checks that a new controller can be installed, and returns its `[log]` settings. Changes nothing.
+
+        Call it before creating keys or using a token.
         """
+        self.check_host()
+        with as_service():
+            return self.log.checked_settings(self.domain)
+
+    def check_host(self) -> None:
+        """Raises `click.UsageError` for equal ports, and `click.ClickException` for an unwritable or used directory."""
         if self.port == self.enrollment_port:
             raise click.UsageError("--port and --enrollment-port must differ")
+        for directory in (self.config_dir, self.data_dir, self.backup_dir):
+            if problem := why_unwritable(directory):
+                raise click.ClickException(
+                    f"cannot write {directory}: {problem}. Run this command as root, or choose other directories "
+                    "with --config-dir, --data-root and --backup-dir. To try Souverix without root, run "
+                    "`souverix-controller dev`."
+                )
         if self.settings_file.exists():
             raise click.ClickException(f"{self.settings_file} exists already; nothing was changed")
         has_run = (self.data_dir / WITNESS_FILE).exists()
@@ -201,6 +227,9 @@ class Installation:
             raise click.ClickException(
                 f"{self.data_dir} has the data of a controller; nothing was changed"
             )
+
+    def begin(self) -> None:
+        """Creates the directories, which `check_host` must have accepted."""
         for directory in (self.config_dir, self.data_root, self.backup_dir.parent):
             make_public_directory(directory)
         for directory in (self.data_dir, self.backup_dir):
@@ -241,7 +270,9 @@ class Installation:
         path.chmod(0o644)
         return str(path)
 
-    def write_settings(self, backup_key: str, sections: Mapping[str, Mapping[str, Any]]) -> None:
+    def write_settings(
+        self, backup_key: str, log: Mapping[str, Any], sections: Mapping[str, Mapping[str, Any]]
+    ) -> None:
         """Writes the settings that every controller has, and further sections. Call it when all else is written."""
         values = {
             "id": controller_id_of(self.domain),
@@ -255,11 +286,14 @@ class Installation:
         }
         authority = f"key = {_toml(self.authority_key)}\n" if self.authority_key else ""
         text = _SETTINGS.format(
-            domain=self.domain, authority=authority, **{n: _toml(v) for n, v in values.items()}
+            domain=self.domain,
+            authority=authority,
+            log=_toml_lines(log),
+            **{n: _toml(v) for n, v in values.items()},
         )
         for section, settings in sections.items():
-            if lines := [f"{name} = {_toml(value)}\n" for name, value in settings.items() if value]:
-                text += f"\n[{section}]\n{''.join(lines)}"
+            if lines := _toml_lines(settings):
+                text += f"\n[{section}]\n{lines}"
         self.load_draft(text)
         write_file(self.settings_file, text.encode(), private=True, replace=False)
 
@@ -284,6 +318,7 @@ class Installation:
 
         Raises `click.ClickException` if it does not answer.
         """
+        self._explain_log()
         unit = f"souverix-controller@{self.domain}"
         if self.no_start or not start_service(unit, self.settings_file):
             say(f"start it with: souverix-controller run --config {self.settings_file}")
@@ -296,6 +331,16 @@ class Installation:
             ) from error
         say(f"{unit} runs")
         return True
+
+    def _explain_log(self) -> None:
+        log = load_config(self.settings_file).log
+        if log.is_supervised_etcd:
+            say(f"the event log is stored in etcd: the controller supervises {log.etcd_binary}")
+        if not log.endpoints and DEBIAN_ETCD_SERVICE.exists():
+            say(
+                "this controller does not use the system's etcd.service. If nothing else does, disable it with: "
+                "systemctl disable --now etcd"
+            )
 
     async def _wait_until_it_answers(self) -> None:
         async def ask_nothing(*_: object) -> None:
@@ -402,6 +447,10 @@ def _toml(value: object) -> str:
     return json.dumps(value, default=str, ensure_ascii=False)
 
 
+def _toml_lines(settings: Mapping[str, Any]) -> str:
+    return "".join(f"{name} = {_toml(value)}\n" for name, value in settings.items() if value)
+
+
 def say(text: str) -> None:
     """Tells the operator something. Standard output is for what other programs read."""
     click.echo(text, err=True)
@@ -412,5 +461,5 @@ def reported() -> Iterator[None]:
     """Raises `click.ClickException` for the errors that an operator can cause."""
     try:
         yield
-    except (JoinRefused, JoinUnavailable, TrustError, ConfigError, OSError) as error:
+    except (JoinRefused, JoinUnavailable, TrustError, ConfigError, LogError, OSError) as error:
         raise click.ClickException(str(error)) from error

@@ -73,12 +73,15 @@ def init_command(
     It prints a token, with which the first administrator gets a certificate within 24 hours. Afterwards, move the
     directory `offline` to media without a network.
 
+    By default, the controller supervises an etcd for its event log, so etcd must be installed.
+
     \b
     souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice > alice.token
     """
-    installation = Installation(domain, **options)
+    installation = Installation.from_options(domain, **options)
     with reported():
         check_identity_name(admin)
+        log = installation.preflight()
         now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
         root = new_root(
             ensure_authority_key(root_authority_key, ask_pin)
@@ -105,7 +108,7 @@ def init_command(
             offline["passphrase"] = passphrase + b"\n"
         root_pem = to_pem(root.key, passphrase)
 
-        if offline_dir.exists() and not installation.settings_file.exists():
+        if offline_dir.exists():
             raise click.ClickException(
                 f"{offline_dir} exists already; nothing was changed. If an interrupted `init` has left it, delete it"
             )
@@ -121,7 +124,7 @@ def init_command(
             "root_public_key": root_signer.public_key.hex(),
             "genesis": installation.write_public_file("genesis.bin", genesis.SerializeToString()),
         }
-        installation.write_settings(backup_key, {"trust": trust})
+        installation.write_settings(backup_key, log, {"trust": trust})
         click.echo(token.text)
         installation.finish()
         roots = "the root keys or their URIs" if root_key or root_authority_key else "the root keys"

@@ -91,14 +91,15 @@ def join_command(
                 raise click.UsageError("a replica has the administrators of its controller")
             if options["authority_key"]:
                 raise click.UsageError("a replica has the authority's key of its controller")
-            installation = Installation(given.domain, **options)
+            installation = Installation.from_options(given.domain, **options)
             join_as_replica(given, installation, member_port, request_out, answer)
             return
         given.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
         for name in admins:
             check_identity_name(name)
-        installation = Installation(given.details.name, **options)
+        installation = Installation.from_options(given.details.name, **options)
         if not _has_joined(installation, given):
+            log = installation.preflight()
             installation.begin()
             signer, key = _pending_keys(installation)
             with as_service():
@@ -116,7 +117,7 @@ def join_command(
                 else asyncio.run(ask_parent(given, request, installation.wait_s))
             )
             installation.write_keys(signer, *trust_in(grant, given, key))
-            _write_settings(installation, grant, admins, by_file=answer is not None)
+            _write_settings(installation, grant, log, admins, by_file=answer is not None)
         installation.finish()
         say(f"{installation.domain} has joined below {given.domain}: {installation.settings_file}")
         if installation.start() and answer is None:
@@ -166,6 +167,7 @@ def trust_in(
 def _write_settings(
     installation: Installation,
     grant: join_pb2.ChildGrant,
+    log: dict[str, Any],
     admins: tuple[str, ...],
     *,
     by_file: bool,
@@ -173,6 +175,7 @@ def _write_settings(
     chain = grant.root_chain and installation.write_public_file("root-chain.bin", grant.root_chain)
     installation.write_settings(
         grant.backup_key,
+        log,
         {
             "trust": {"root_public_key": grant.root_key.hex(), "root_chain": chain},
             "parent": {

@@ -19,6 +19,7 @@ from controller.config.editing import with_settings
 from controller.config.named_files import KEY_DIRECTORY, named_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
+from controller.eventlog.etcd.program import find_etcd
 from controller.eventlog.local_log import MEMBER
 from controller.eventlog.membership import FILE as MEMBERSHIP_FILE
 from controller.features.backup.making import MAX_FILE_BYTES
@@ -30,6 +31,7 @@ from controller.install.host import (
     service_user_id,
     write_beside_settings,
 )
+from controller.install.log_options import INSTALL_ETCD
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
 from controller.replica.blobs import BlobStoreError
@@ -85,6 +87,8 @@ def join_as_replica(
     Raises `JoinRefused`, and the other errors that `reported` takes.
     """
     if not _has_joined(installation, token):
+        installation.check_host()
+        log = _checked_log_settings(token, installation, member_port)
         installation.begin()
         with as_service():
             key = _pending_key(installation.unfinished)
@@ -108,7 +112,7 @@ def join_as_replica(
             try:
                 reader = BackupReader(file, key)
                 carried_to = None if answer is None else request.recipient_public_key
-                _install(reader, token, installation, member_port, carried_to)
+                _install(reader, token, installation, log, carried_to)
             except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(f"the answer cannot be installed: {error}") from error
     installation.finish()
@@ -129,6 +133,20 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
+def _checked_log_settings(
+    token: Token, installation: Installation, member_port: int
+) -> dict[str, str]:
+    """Returns the `[log]` settings that differ between replicas. Raises `LogRefused` if a required etcd is missing."""
+    installation.log.check_for_replica()
+    if not token.details.runs_etcd:
+        return {}
+    with as_service():
+        binary = find_etcd(
+            installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}"
+        )
+    return {"etcd_binary": binary, "member_address": address_of(installation.host, member_port)}
+
+
 def _pending_key(directory: Path) -> EncryptionKey:
     """Returns the key that opens the answer. A repeated join must present the same one."""
     path = directory / "answer-key.pem"
@@ -141,7 +159,7 @@ def _install(
     reader: BackupReader,
     token: Token,
     installation: Installation,
-    member_port: int,
+    log: dict[str, str],
     carried_to: bytes | None,
 ) -> None:
     """Raises `JoinRefused` unless the backup is of the token's controller. `carried_to`: a file's recipient."""
@@ -163,7 +181,7 @@ def _install(
     with as_service():
         store = KeyStore(installation.data_dir)
         installation.write_certificate(store, authority, reader.manifest.controller)
-    text = _settings(files["configuration"].decode(), token, installation, member_port)
+    text = _settings(files["configuration"].decode(), token, installation, log)
     write_named_files(files, installation.load_draft(text), installation.config_dir)
     config = installation.load_draft(text)  # Some of these files count as settings.
     with as_service():
@@ -195,11 +213,6 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
                 f"the replicas keep data in {directory}, but {problem}: make it for that user, and repeat this command"
             )
     if config.log.member_address:
-        if shutil.which(config.log.etcd_binary) is None:
-            raise JoinRefused(
-                f"the replicas run {config.log.etcd_binary}, which this host lacks: install it (Debian's etcd-server), "
-                "and repeat this command"
-            )
         directory = config.controller.data_dir / MEMBER
         directory.mkdir(mode=0o700, exist_ok=True)
         write_file(directory / MEMBERSHIP_FILE, files[MEMBERSHIP], private=True)
@@ -220,9 +233,14 @@ def _write_keys(files: dict[str, bytes], token: Token, installation: Installatio
     return authority
 
 
-def _settings(text: str, token: Token, installation: Installation, member_port: int) -> str:
+def _settings(text: str, token: Token, installation: Installation, log: dict[str, str]) -> str:
     """Returns the leader's settings as those of the new replica."""
     before = tomllib.loads(text)
+    if bool(before.get("log", {}).get("member_address")) != token.details.runs_etcd:
+        raise JoinRefused(
+            "the controller's log backend has changed since the token was created. Run `souverixctl delete replica "
+            f"{token.details.name}`, and create a new token"
+        )
     changes: dict[str, dict[str, Any]] = {
         "controller": {"replica": token.details.name, "data_dir": str(installation.data_dir)},
         "listen": {
@@ -230,13 +248,12 @@ def _settings(text: str, token: Token, installation: Installation, member_port: 
             "address": installation.bound(installation.port),
             "enrollment_address": installation.bound(installation.enrollment_port),
         },
+        "log": log,
         # All of these are in the key store.
         "tls": dict.fromkeys(("directory", "certificate", "key", "roots")),
         "authority": dict.fromkeys(("directory", "passphrase_file")),
         "trust": {"signing_key": None},
     }
-    if before.get("log", {}).get("member_address"):
-        changes["log"] = {"member_address": address_of(installation.host, member_port)}
     if before.get("backup", {}).get("directory"):
         changes["backup"] = {"directory": str(installation.backup_dir)}
     for section, name in _OTHER_LISTENERS:

@@ -17,6 +17,7 @@ from controller.config.file import load_config
 from controller.config.named_files import MOVES_SETTING, named_files
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import service_of
+from controller.eventlog.etcd.program import find_etcd
 from controller.features.backup.command_line import (
     exit_on_error,
     file_argument,
@@ -80,6 +81,9 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
             _write_settings(path, configuration)
         config, service = load_config(path), service_of(path)
         check_data_format(config.controller.data_dir)
+        if config.log.is_supervised_etcd:
+            with service.as_user():  # The backup names the executable, so root must not run it.
+                find_etcd(config.log.etcd_binary)
         _prepare_directories(config, service)
         is_root = service.is_other_user
         with service.as_user(), progress_of("restoring", file) as progress:

@@ -60,7 +60,7 @@ data_dir = "/var/lib/souverix/data"
 address = "0.0.0.0:7400"
 health_address = "127.0.0.1:7402"
 [log]
-kind = "sqlite"
+kind = "etcd"
 [trust]
 signing_key = "/etc/souverix/signing-key.pem"
 root_public_key = "$root_key"

@@ -99,10 +99,11 @@ class Controller(Host):
         """Runs `souverix-controller`."""
         return run_command(souverix_controller, arguments, code)
 
-    def install(self, *arguments: object, code: int | None = 0) -> Output:
+    def install(self, *arguments: object, log: str = "sqlite", code: int | None = 0) -> Output:
         """Runs `souverix-controller init` or `join` with this host's ports and directories."""
         output = self.run(
             *arguments,
+            f"--log={log}",
             f"--host={LOOPBACK}",
             f"--port={self._port}",
             f"--enrollment-port={self._enrollment_port}",

@@ -57,6 +57,23 @@ def test_init_overwrites_nothing(fleet: Fleet, tmp_path: Path) -> None:
     assert not other.directory.exists()
 
 
+@pytest.mark.parametrize("by_file", [False, True])
+def test_join_without_etcd_writes_nothing_and_keeps_the_token(
+    fleet: Fleet, tmp_path: Path, by_file: bool
+) -> None:
+    token, request = fleet.root.create_token("--child", "zone"), tmp_path / "request"
+    zone = Controller(fleet, "zone", fleet.root)
+    options = ["--etcd-binary=missing", *([f"--request-out={request}"] if by_file else [])]
+
+    failed = zone.install("join", token, *options, log="etcd", code=1)
+
+    assert "--log sqlite" in failed.err
+    assert "--etcd-endpoints" in failed.err
+    assert not zone.directory.exists()
+    assert not request.exists()
+    zone.install("join", token)
+
+
 def test_a_user_token_does_not_replace_credentials_of_another_federation(fleet: Fleet) -> None:
     staging, credentials = Controller(fleet, "staging", None), fleet.credentials_of("staging")
     init(staging, staging.directory / "offline")

@@ -1,6 +1,6 @@
 """One journey through the whole product, with real processes, etcd and mutual TLS.
 
-    global (SQLite) -- zone (two replicas on etcd) -- node edge-1
+    global (supervised etcd) -- zone (two replicas on a separate etcd) -- node edge-1
 
 The root is installed with `init`. The zone, its second replica and the node all join with tokens.
 """
@@ -29,7 +29,7 @@ def federation(
 ) -> Iterator[LocalFederation]:
     """The running controllers. `etcd_binary` skips the test if there is no usable etcd."""
     monkeypatch.setattr("tools.lab.federation.start_process", forked_programs.start_process)
-    plans = [DomainPlan(ROOT, log="sqlite"), DomainPlan(ZONE, ROOT, log="etcd", replicas=2)]
+    plans = [DomainPlan(ROOT, log="embedded"), DomainPlan(ZONE, ROOT, log="etcd", replicas=2)]
     with LocalFederation(tmp_path, plans) as federation:
         # The failover takes as long as the lease.
         federation.configure(ZONE, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")

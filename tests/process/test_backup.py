@@ -87,6 +87,9 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
 
         federation.stop()
         shutil.rmtree(federation.data_dir("global"))
+        federation.configure("global", '[log]\nkind = "etcd"\netcd_binary = "missing"')
+        assert "etcd not found" in run_controller(*command, code=1).err
+        assert not federation.data_dir("global").exists()
         federation.configure("global", f'[log]\nkind = "etcd"\netcd_binary = "{etcd_binary}"')
         run_controller(*command)
         run_controller(*command)  # An interrupted restore can be repeated.

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from controller.eventlog.embedded_etcd import EmbeddedEtcd, make_certificates
 from controller.eventlog.errors import LogRefused, LogUnavailable
@@ -94,6 +95,13 @@ async def test_it_dies_when_its_owner_is_killed(
     assert is_running(pid)
     owner.kill()
     await until(lambda: not is_running(pid), "the end of etcd")
+
+
+def test_its_certificates_do_not_expire_while_a_controller_runs(tmp_path: Path) -> None:
+    make_certificates(tmp_path)
+    for name in ("ca.pem", "cert.pem"):
+        certificate = x509.load_pem_x509_certificate((tmp_path / name).read_bytes())
+        assert certificate.not_valid_after_utc.year == 9999
 
 
 async def test_a_missing_program_is_named_with_the_next_step(tmp_path: Path) -> None:

@@ -16,12 +16,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from controller.config.file import load_config
 from controller.eventlog.errors import LogRefused, LogUnavailable
 from controller.eventlog.etcd import connection
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import CommitAt
+from controller.replica.configured_log import open_store
 from tests.etcd_process import EtcdProcess
+from tests.process.controller.installing import init
 from tests.process.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, follow_until, read_all
 from tests.processes import ProcessStarter
 from tools.lab.waiting import until
@@ -193,6 +196,30 @@ async def test_the_log_works_over_mutual_tls_with_a_password(secured: SecuredEtc
         await lease.release()
     finally:
         await log.close()
+
+
+def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
+    secured: SecuredEtcd, tmp_path: Path
+) -> None:
+    tls = secured.authority.issue("replica")
+    (tmp_path / "password").write_text(PASSWORD.password)
+    options = (
+        *(f"--etcd-endpoints={secured.process.endpoint}", f"--etcd-prefix={PREFIX}"),
+        *(f"--etcd-ca={tls.authority}", f"--etcd-cert={tls.certificate}", f"--etcd-key={tls.key}"),
+        *(f"--etcd-user={PASSWORD.user}", f"--etcd-password-file={tmp_path / 'password'}"),
+    )
+
+    async def create_log() -> None:
+        async with open_store(load_config(tmp_path / "first/global.toml")) as log:
+            await log.open(NONCE)
+
+    denied = init(tmp_path / "first", *options, "--etcd-prefix=/other", code=1)
+    assert "cannot use the cluster" in denied
+    init(tmp_path / "first", *options)
+    asyncio.run(create_log())
+
+    assert "already has a log" in init(tmp_path / "second", *options, code=1)
+    assert not (tmp_path / "second").exists()
 
 
 async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(

@@ -54,7 +54,7 @@ def federation(
         DomainPlan(
             "global", log="sqlite", install_options=[f"--authority-key={hsm.uri('global')}"]
         ),
-        DomainPlan("zone", "global"),
+        DomainPlan("zone", "global", log="sqlite"),
     ]
     with LocalFederation(tmp_path / "federation", plans) as federation:
         federation.start_controller("global")
@@ -120,7 +120,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
             # Failures do not count against the machine's rate.
             assert not any(renew(federation, nodes[0]) for _ in range(ISSUES_BURST + 1))
             token = ctl("create", "token", "--child", "zone", "-o", "json").json["fullToken"]
-            join = ("join", token, *federation.host_options("zone"))
+            join = ("join", token, "--log=sqlite", *federation.host_options("zone"))
             assert REASON in run_controller(*join, "--wait", "0", code=1).err
             federation.processes["global/r1"].stop()
             with pytest.MonkeyPatch.context() as patch:

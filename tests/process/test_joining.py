@@ -12,6 +12,7 @@ from controller.install.join import wait_until_in_sync
 from souverix.join.token import given_token
 from tests import forked_programs
 from tests.process.ctl import Ctl, run_controller
+from tests.processes import free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
@@ -23,7 +24,7 @@ def create_token(ctl: Ctl, *arguments: str) -> str:
 
 def join_zone(federation: LocalFederation, token: str, *options: str) -> None:
     """Installs and starts the zone, and waits for its first sync as `join` does under systemd."""
-    run_controller("join", token, *federation.host_options("zone"), *options)
+    run_controller("join", token, "--log=sqlite", *federation.host_options("zone"), *options)
     settings = f"--config={federation.config_path('zone')}"
     federation.start_program("zone", [sys.executable, "-m", "controller.main", "run", settings])
     asyncio.run(wait_until_in_sync(given_token(token, None), DEADLINE_S))
@@ -62,6 +63,36 @@ def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path
             report = forked_programs.run([*node, "doctor", settings])
             assert report.returncode == 0
             assert "warning" not in report.stdout
+
+
+def test_a_replica_checks_for_etcd_before_it_uses_its_token(
+    tmp_path: Path, etcd_binary: Path
+) -> None:
+    with LocalFederation(tmp_path, [DomainPlan("global", log="embedded")]) as federation:
+        federation.start_all()
+        federation.stop()
+        run_controller(
+            "move-log", "--config", federation.config_path("global"), f"--member-port={free_port()}"
+        )
+        federation.start_all()
+        ctl = Ctl.at(federation, "global")
+        token = create_token(ctl, "--replica=r2")
+        join = (
+            "join",
+            token,
+            f"--member-port={free_port()}",
+            *federation.host_options("global", 2),
+        )
+
+        assert "does not apply to a replica" in run_controller(*join, "--log=sqlite", code=2).err
+        assert "etcd not found" in run_controller(*join, "--etcd-binary=missing", code=1).err
+        assert not federation.host_dir("global", 2).exists()
+        assert "r2" not in ctl("get", "replicas").out
+
+        (tmp_path / "other-etcd").symlink_to(etcd_binary)
+        run_controller(*join, f"--etcd-binary={tmp_path / 'other-etcd'}")
+        assert "other-etcd" in federation.config_path("global", 2).read_text()
+        assert "LEARNER" in ctl("get", "replicas").out
 
 
 @pytest.mark.usefixtures("etcd_binary")

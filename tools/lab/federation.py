@@ -46,6 +46,11 @@ from tools.lab.waiting import DEADLINE_S
 START_TIMEOUT_S = 60.0
 
 
+def _log_options(plan: DomainPlan) -> list[str]:
+    """A separate etcd process may not be running yet, so its endpoints are configured after the installation."""
+    return ["--log=sqlite" if plan.log == "sqlite" else f"--etcd-binary={find_program('etcd')}"]
+
+
 @dataclass(slots=True)
 class LocalFederation(LocalLayout):
     """Creates the files for a tree of domains in a directory, and runs it. Use it as a context manager."""
@@ -105,6 +110,7 @@ class LocalFederation(LocalLayout):
             *("controller.main", "init", plan.domain, f"--trust-domain={TRUST_DOMAIN}"),
             *(f"--admin={OPERATOR}", f"--offline-dir={offline}"),
             *self.host_options(plan.domain),
+            *_log_options(plan),
             *plan.install_options,
         )
         passphrase = (offline / "passphrase").read_bytes().strip()
@@ -120,7 +126,7 @@ class LocalFederation(LocalLayout):
             level=plan.declaration().level,
         )
         join = ["controller.main", "join", self._create_token(plan.parent, spec)]
-        join += [*self.host_options(domain), *plan.install_options]
+        join += [*self.host_options(domain), *_log_options(plan), *plan.install_options]
         if plan.air_gapped:
             request, answer = (
                 self.directory / f"{domain}.{file}" for file in ("request", "answer")

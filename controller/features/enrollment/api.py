@@ -203,6 +203,8 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                     root_sha256=bytes.fromhex(reply.root_fingerprint),
                     addresses=addresses.controllers,
                     enrollment_addresses=addresses.enrollment,
+                    runs_etcd=spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA
+                    and bool(self._replica.config.log.member_address),
                 )
                 reply.full_token = Token(reply.secret, details).text
         elif is_reachable:

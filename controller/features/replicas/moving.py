@@ -41,7 +41,7 @@ async def move_log(config: ControllerConfig, progress: Callable[[int], None]) ->
     data_dir = config.controller.data_dir
     if not is_shared(config):
         raise LogRefused(
-            "where to? Give --member-address, or write the endpoints of your etcd into [log]"
+            "where to? Give --member-port, or write the endpoints of your etcd into [log]"
         )
     with locked(data_dir):
         moved = MovedLog.read(data_dir)

@@ -122,6 +122,15 @@ def test_a_change_appears_by_itself(page: Page, stage: Stage) -> None:
     stage.run(f"label node {CRANE} paint-", HARBOUR)
 
 
+def test_a_change_appears_in_a_build_without_htmx(page: Page, stage: Stage) -> None:
+    page.route("**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript"))
+    page.goto(f"/nodes/{CRANE}")
+    assert page.evaluate("window.htmx") is None
+    stage.run(f"label node {CRANE} paint=purple", HARBOUR)
+    expect(page.get_by_text("purple").first).to_be_visible()
+    stage.run(f"label node {CRANE} paint-", HARBOUR)
+
+
 def test_a_page_is_marked_as_old_when_the_console_has_ended(browser: Browser, stage: Stage) -> None:
     with browser.new_context() as context:
         page = context.new_page()

@@ -48,7 +48,7 @@ def init(root: Path, offline: str = "offline") -> Result:
     places = {"config-dir": "etc", "data-root": "lib", "backup-dir": "backups/souverix"}
     for option, name in (*places.items(), ("offline-dir", offline)):
         words += [f"--{option}", str(root / name)]
-    return CliRunner().invoke(init_command, [*words, "--no-start"])
+    return CliRunner().invoke(init_command, [*words, "--log=sqlite", "--no-start"])
 
 
 def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> None:
@@ -59,6 +59,14 @@ def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> N
     assert (settings.stat().st_uid, stat.S_IMODE(settings.stat().st_mode)) == (0, 0o640)
     [loaded] = load_as_service(settings, service_of(settings))[1].findings
     assert loaded.message.endswith("loaded as user nobody")
+
+
+def test_init_without_root_names_the_alternatives(root: Path) -> None:
+    with host.as_service():
+        failed = init(root)
+    assert failed.exit_code == 1
+    for advice in ("as root", "--config-dir", "souverix-controller dev"):
+        assert advice in failed.stderr
 
 
 def test_a_link_in_place_of_the_data_leads_root_nowhere(root: Path) -> None:

@@ -34,7 +34,8 @@ cp -r {DEPLOY}/examples /examples
 """
 
 START = f"""
-souverix-controller init zone-1 --trust-domain fleet.example --host {OPERATOR} --admin alice --config-dir etc > token
+souverix-controller init zone-1 --trust-domain fleet.example --host {OPERATOR} --admin alice \
+    --log sqlite --config-dir etc > token
 systemd-run --same-dir souverix-controller run --config etc/zone-1.toml
 until souverixctl auth join --from-file token; do sleep 1; done
 """

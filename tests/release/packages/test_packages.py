@@ -150,7 +150,7 @@ def booted(shared: Path, *packages: str, root: Path = Path("/")) -> Iterator[Mac
 
 @pytest.fixture
 def machine(shared: Path) -> Iterator[Machine]:
-    with booted(shared, "libjemalloc2") as machine:
+    with booted(shared, "etcd-server", "libjemalloc2") as machine:
         yield machine
 
 
@@ -220,8 +220,7 @@ def test_packages_are_installed_upgraded_taken_back_and_purged(
         make_older(shared / f"{name}.deb", target)
     install(machine, older)
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
-    # Debian's etcd is not installed here.
-    machine.run("systemd-analyze", "verify", *(unit for unit in units if "etcd" not in unit))
+    machine.run("systemd-analyze", "verify", *units)
     start_fleet(machine)
     wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
 

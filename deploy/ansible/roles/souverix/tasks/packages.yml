@@ -24,7 +24,8 @@
 - name: Install the packages
   ansible.builtin.shell:
     cmd: >-
-      apt-get install --yes {{ souverix_wanted | map('regex_replace', '(.+)', '/var/cache/souverix/\1.deb' if souverix_packages else '\1') | join(' ') }}
+      apt-get install --yes --no-install-recommends
+      {{ souverix_wanted | map('regex_replace', '(.+)', '/var/cache/souverix/\1.deb' if souverix_packages else '\1') | join(' ') }}
       && if systemctl --quiet is-active souverix-controller@{{ souverix_domain }}; then {{ souverix_serves }}; fi
   throttle: "{{ 1 if souverix_is_controller else 0 }}"
   environment:

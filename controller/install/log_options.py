@@ -1,0 +1,119 @@
+"""The options of `init` and `join` that select the event log's backend, and their preflight check."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import click
+
+from controller.config.sections import EtcdAccessSection, LogSection
+from controller.eventlog.errors import LogError, LogRefused
+from controller.eventlog.etcd.program import find_etcd
+from controller.replica.configured_log import external_log_exists
+from souverix.settings.options import combined, option
+
+INSTALL_ETCD = (
+    "Install etcd (on Debian: apt-get install etcd-server), or give its path with --etcd-binary."
+)
+_ALTERNATIVES = (
+    "Alternatively, use --log sqlite for a small site, or --etcd-endpoints for an existing cluster."
+)
+
+_FILE = click.Path(exists=True, dir_okay=False)
+
+#: The options of `LogOptions`.
+log_options = combined(
+    option(
+        "--log",
+        "Backend of the event log. The controller starts and supervises etcd, unless you give --etcd-endpoints.",
+        type=click.Choice(["etcd", "sqlite"]),
+        default="etcd",
+    ),
+    option("--etcd-binary PATH", "The etcd executable to supervise.", default="etcd"),
+    option("--etcd-endpoints HOST:PORT[,…]", "Store the log in this existing etcd cluster."),
+    option("--etcd-prefix PREFIX", "Key prefix in that cluster. Default: /souverix/DOMAIN."),
+    option("--etcd-ca FILE", "CA certificate of that cluster. Enables TLS.", type=_FILE),
+    option("--etcd-cert FILE", "Client certificate for that cluster.", type=_FILE),
+    option("--etcd-key FILE", "Key of the client certificate.", type=_FILE),
+    option("--etcd-user NAME", "User in that cluster."),
+    option("--etcd-password-file FILE", "File with the user's password.", type=_FILE),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LogOptions:
+    """The log backend that the operator has asked for."""
+
+    log: str = "etcd"
+    etcd_binary: str = "etcd"
+    etcd_endpoints: str | None = None
+    etcd_prefix: str | None = None
+    etcd_ca: str | None = None
+    etcd_cert: str | None = None
+    etcd_key: str | None = None
+    etcd_user: str | None = None
+    etcd_password_file: str | None = None
+
+    def checked_settings(self, domain: str) -> dict[str, Any]:
+        """Verifies that this host can create a new log for `domain`, and returns the `[log]` settings.
+
+        Changes nothing. Raises `click.UsageError` if options conflict, and `LogError` or `ConfigError` if etcd is
+        unusable.
+        """
+        if self.log == "sqlite":
+            self._allow_only("log", "cannot be combined with --log sqlite")
+            return {"kind": "sqlite"}
+        if self.etcd_endpoints is not None:
+            return self._external_settings(self.etcd_endpoints, domain)
+        self._allow_only("etcd_binary", "requires --etcd-endpoints")
+        # The absolute path is stored, because the service has a different PATH.
+        binary = find_etcd(self.etcd_binary, f"{INSTALL_ETCD} {_ALTERNATIVES}")
+        return {"kind": "etcd", "etcd_binary": binary}
+
+    def check_for_replica(self) -> None:
+        """Raises `click.UsageError` if an option selects a backend, which a replica inherits."""
+        self._allow_only(
+            "etcd_binary", "does not apply to a replica, which uses its controller's log"
+        )
+
+    def _allow_only(self, allowed: str, reason: str) -> None:
+        for name, default in asdict(LogOptions()).items():
+            if name != allowed and getattr(self, name) != default:
+                raise click.UsageError(f"--{name.replace('_', '-')} {reason}")
+
+    def _external_settings(self, addresses: str, domain: str) -> dict[str, Any]:
+        if self.etcd_binary != LogOptions().etcd_binary:
+            raise click.UsageError("--etcd-binary cannot be combined with --etcd-endpoints")
+        if (self.etcd_cert or self.etcd_key) and not (
+            self.etcd_cert and self.etcd_key and self.etcd_ca
+        ):
+            raise click.UsageError(
+                "a client certificate requires --etcd-cert, --etcd-key and --etcd-ca"
+            )
+        if bool(self.etcd_user) != bool(self.etcd_password_file):
+            raise click.UsageError("--etcd-user and --etcd-password-file must be given together")
+        files = {
+            "ca": self.etcd_ca,
+            "cert": self.etcd_cert,
+            "key": self.etcd_key,
+            "password_file": self.etcd_password_file,
+        }
+        access: dict[str, Any] = {
+            name: os.path.abspath(path) for name, path in files.items() if path
+        }
+        if self.etcd_user:
+            access["user"] = self.etcd_user
+        endpoints = tuple(addresses.replace(",", " ").split())
+        prefix = self.etcd_prefix or f"/souverix/{domain}"
+        section = LogSection(endpoints=endpoints, prefix=prefix, access=EtcdAccessSection(**access))
+        try:
+            exists = asyncio.run(external_log_exists(section))
+        except LogError as error:
+            raise LogRefused(f"cannot use the cluster at --etcd-endpoints: {error}") from error
+        if exists:
+            raise LogRefused(f"etcd already has a log at {prefix}. Choose another --etcd-prefix.")
+        dotted_access = {f"access.{name}": value for name, value in access.items()}
+        return {"kind": "etcd", "endpoints": endpoints, "prefix": prefix, **dotted_access}
