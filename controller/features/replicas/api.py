@@ -9,7 +9,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
-from federation.errors import NotFound, WrongState
+from federation.errors import InvalidField, NotFound, WrongState
 from souverix.v1 import replica_pb2
 
 
@@ -48,9 +48,11 @@ class ReplicaMethods(Part):
     async def delete_replica(
         self, request: replica_pb2.DeleteReplicaRequest, caller: Caller
     ) -> replica_pb2.DeleteReplicaResponse:
-        """Removes a replica. Raises `NotFound`, `WrongState`, `LogError`."""
+        """Removes a replica. Raises `InvalidField`, `NotFound`, `WrongState`, `LogError`."""
         journal, config, etcd = self._replica.journal(), self._replica.config, self._directory.etcd
         name = request.replica
+        if not name:
+            raise InvalidField("replica", "is required")
         if name == config.controller.replica:
             raise WrongState(f"{name} is the leader: stop it first, and ask another replica")
         found = (await self._directory.read()).get(name)
