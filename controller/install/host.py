@@ -107,7 +107,8 @@ def _checked_host(_context: object, _option: object, host: str) -> str:
     return host
 
 
-_DIRECTORY = click.Path(path_type=Path, file_okay=False, resolve_path=True)
+# `check_host` reports missing permissions, with more helpful advice than click.
+_DIRECTORY = click.Path(path_type=Path, file_okay=False, readable=False, resolve_path=True)
 _PORT = click.IntRange(1, 65535)
 
 #: The options of `Installation`.

@@ -62,6 +62,7 @@ def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> N
 
 
 def test_init_without_root_names_the_alternatives(root: Path) -> None:
+    (root / "lib").mkdir(mode=0o700)
     with host.as_service():
         failed = init(root)
     assert failed.exit_code == 1
