@@ -202,6 +202,7 @@ nav:
       - reference/manifest.md
       - reference/package-queries.md
       - reference/artifact-verification.md
+      - reference/generated.md
   - Develop:
       - develop/architecture.md
       - develop/code-index.md

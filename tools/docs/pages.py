@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from tools.docs import (
     state_machines,
 )
 from tools.docs.sources import DOCS
+
+_REFERENCE_LINK = re.compile(r'generated\.md#[\w-]+ "([^"]+)"\)')
 
 
 def reference_pages() -> dict[str, str]:
@@ -39,9 +42,20 @@ def reference_pages() -> dict[str, str]:
     return {f"reference/{name}": text for name, text in pages.items()}
 
 
+def link_to_reference(text: str) -> str:
+    """Returns a page's Markdown with direct links to the generated pages.
+
+    Those pages do not exist in a clone, so written pages link to their index, and give the real target as the link
+    title: `(generated.md#settings "settings.md#attention")` becomes `(settings.md#attention)`.
+    """
+    return _REFERENCE_LINK.sub(r"\1)", text)
+
+
 def write_pages(directory: Path) -> None:
     """Writes all pages and their pictures into a new directory."""
     shutil.copytree(DOCS, directory, ignore=shutil.ignore_patterns("*.toml", "*.yml", "theme"))
+    for path in directory.rglob("*.md"):
+        path.write_text(link_to_reference(path.read_text()))
     for name, text in reference_pages().items():
         path = directory / name
         path.parent.mkdir(exist_ok=True)

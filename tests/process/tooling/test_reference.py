@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,8 @@ from controller.config.sections import ControllerConfig
 from souverix.console.settings import ConsoleSettings
 from souverix.node.settings import Settings
 from tools.docs import api, state_machines
-from tools.docs.pages import reference_pages
+from tools.docs.pages import link_to_reference, reference_pages
 from tools.docs.sources import DOCS, ROOT
-
-WRITTEN = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("deploy/examples/*/*.md")])
 
 
 @functools.cache
@@ -69,19 +68,39 @@ def anchors_in(text: str) -> set[str]:
 def links_in(text: str) -> list[str]:
     """The targets of links, but for those to other sites."""
     text = re.sub(r"```.*?```|`[^`\n]*`", "", text, flags=re.DOTALL)
-    return re.findall(r"(?<!\\)\]\((?!https?:)([^)\s]+)\)", text)
+    inline = re.findall(r'(?<!\\)\]\((?!https?:)([^)\s]+)(?: "[^"]*")?\)', text)
+    return inline + re.findall(r"^\[[^\]]+\]: (?!https?:)(\S+)", text, re.MULTILINE)
 
 
-def test_links_lead_somewhere(reference: dict[Path, str]) -> None:
-    pages = {page: page.read_text() for page in WRITTEN} | reference
+@pytest.fixture(scope="module")
+def clone() -> set[Path]:
+    """The files and directories of a fresh clone, including new files that are not committed yet."""
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+    names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    files = {ROOT / name for name in names if (ROOT / name).exists()}
+    return files | {directory for file in files for directory in file.parents}
+
+
+def dead_links(pages: dict[Path, str], other_paths: set[Path]) -> list[str]:
     anchors = {page: anchors_in(text) for page, text in pages.items()}
-    broken = []
+    dead = []
     for page, text in pages.items():
-        for target in links_in(text):
-            path, _, anchor = target.partition("#")
-            led_to = (page.parent / path).resolve() if path else page
-            exists = led_to in pages or led_to.exists()
-            leaves_site = page.is_relative_to(DOCS) and not led_to.is_relative_to(DOCS)
-            if not exists or leaves_site or (anchor and anchor not in anchors[led_to]):
-                broken.append(f"{page.relative_to(ROOT)}: {target}")
-    assert not broken
+        for link in links_in(text):
+            path, _, anchor = link.partition("#")
+            target = (page.parent / path).resolve() if path else page
+            exists = target in pages or target in other_paths
+            if not exists or (anchor and anchor not in anchors.get(target, ())):
+                dead.append(f"{page.relative_to(ROOT)}: {link}")
+    return dead
+
+
+def test_no_link_is_dead_in_a_fresh_clone(clone: set[Path]) -> None:
+    pages = {path: path.read_text() for path in clone if path.suffix == ".md"}
+    assert not dead_links(pages, clone)
+
+
+def test_no_link_is_dead_in_the_site(clone: set[Path], reference: dict[Path, str]) -> None:
+    site = {path for path in clone if path.is_relative_to(DOCS)}
+    pages = {path: link_to_reference(path.read_text()) for path in site if path.suffix == ".md"}
+    assert "](reference/settings.md)" in pages[DOCS / "README.md"]
+    assert not dead_links(pages | reference, site)
