@@ -23,6 +23,8 @@ START ?= 0
 BENCH ?=
 # With CHECK=1, the demo and the tour verify their own output and exit.
 CHECK ?=
+# The demo's event log backend: etcd or sqlite. By default, etcd if it is available.
+LOG =
 UPGRADE ?=
 AGAINST ?=
 PAIRS ?=
@@ -36,7 +38,7 @@ UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-c
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools browser-files proto lint test test-process sim bench demo tour pictures docs lock packages image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim bench demo demo-tools tour pictures docs lock packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -68,7 +70,7 @@ $(GENERATED): $(INSTALLED) hatch_build.py $(PROTOS)
 	touch $@
 
 tools: browser-files ## install etcd, etcdctl, buf, grpcurl, promtool and jemalloc into .tools
-	$(INSTALL_TOOLS) etcd buf grpcurl promtool jemalloc
+	$(INSTALL_TOOLS) etcd etcdctl buf grpcurl promtool jemalloc
 
 browser-files:
 	@$(PYTHON) tools/browser_files.py
@@ -97,8 +99,13 @@ sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 bench: setup tools ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(if $(PAIRS),--pairs $(PAIRS)) $(AGAINST)) $(BENCH)
 
-demo: $(RUNNABLE) browser-files ## start a federation with a console and lines to try; needs only Python
-	@$(BIN)/python -m tools.demo$(if $(CHECK), --check)
+demo: ## start a federation with sample data and a console; needs only Python
+	@$(MAKE) --silent --jobs=3 $(RUNNABLE) browser-files demo-tools
+	@$(BIN)/python -m tools.demo$(if $(LOG), --log $(LOG))$(if $(CHECK), --check)
+
+demo-tools:
+	$(if $(filter sqlite,$(LOG)),,$(INSTALL_TOOLS) --prebuilt etcd)
+	$(if $(CHECK),$(INSTALL_TOOLS) grpcurl)
 
 tour: setup tools ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
 	$(BIN)/python -m tools.tour$(if $(CHECK), --check)

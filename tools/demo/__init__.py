@@ -1,1 +1,1 @@
-"""`make demo`: a federation of real processes on this machine, to look at and to try commands with."""
+"""`make demo`: a small federation of real processes on this machine, with sample data."""

@@ -16,6 +16,7 @@ import pytest
 
 from tests.process.ctl import run_controller
 from tests.processes import ProcessStarter, free_port
+from tools.docs.sources import ROOT
 from tools.lab.waiting import DEADLINE_S
 
 PROGRAMS = Path(sys.executable).parent
@@ -75,6 +76,11 @@ def test_the_printed_commands_work(dev: Dev, grpcurl_binary: Path) -> None:
     output = subprocess.check_output(["sh", "-ec", script], env=environment, text=True)
     for expected in (" LIVE ", "SUCCEEDED", "souverix.v1.CommandService", '"nodes/local"'):
         assert expected in output
+
+
+def test_the_readme_shows_one_of_the_printed_commands(dev: Dev) -> None:
+    [line] = re.findall(r"(?m)^grpcurl -plaintext .*", (ROOT / "README.md").read_text())
+    assert line.replace(":7400 ", f":{dev.port} ") in dev.process.log()
 
 
 def test_the_console_requires_the_printed_key(dev: Dev) -> None:

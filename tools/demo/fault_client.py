@@ -1,0 +1,40 @@
+"""The `demo` command, which asks the running demo to inject a fault. `faults` is the server side."""
+
+from __future__ import annotations
+
+import socket
+
+import click
+
+#: The last line of a successful reply.
+SUCCESS = "ok"
+
+
+@click.command(options_metavar="", context_settings={"help_option_names": ["-h", "--help"]})
+@click.argument("path", metavar="")
+@click.argument("action", type=click.Choice(["partition", "heal", "failover"]))
+def main(path: str, action: str) -> None:
+    """Inject a fault into the demo's connected zone.
+
+    \b
+    partition  Drop the connection between the zone and its region.
+    heal       Restore the connection, and wait for the controllers to sync.
+    failover   Kill the zone's leader, and wait for a standby to take over.
+    """
+    with socket.socket(socket.AF_UNIX) as connection:
+        try:
+            connection.connect(path)
+        except OSError as error:
+            raise click.ClickException(
+                "this demo has stopped; run `make demo`, then `. build/demo.env`"
+            ) from error
+        connection.sendall(f"{action}\n".encode())
+        for line in connection.makefile():
+            if line.strip() == SUCCESS:
+                return
+            click.echo(line, nl=False)
+    raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main(prog_name="demo")

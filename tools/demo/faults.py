@@ -1,0 +1,78 @@
+"""The faults that the `demo` command injects. Each action yields progress messages."""
+
+from __future__ import annotations
+
+import contextlib
+import socketserver
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from souverix.client import ClientError
+from tools.demo.fault_client import SUCCESS
+from tools.demo.federation import LEASE_TTL_S, REGION, ZONE, Demo
+
+
+def partition(demo: Demo) -> Iterator[str]:
+    """Closes the zone's TCP connections to its parent, and rejects new ones."""
+    demo.uplink.cut()
+    yield f"{ZONE} is disconnected from {REGION}."
+
+
+def heal(demo: Demo) -> Iterator[str]:
+    """Ends the partition, and waits until the zone's events have reached the root."""
+    demo.uplink.heal()
+    # The region fetches the root's writes, the zone merges them, and its conflict records travel back up.
+    for domain in (REGION, ZONE, ZONE, REGION):
+        demo.sync(domain)
+    yield f"{ZONE} is connected and in sync."
+
+
+def failover(demo: Demo) -> Iterator[str]:
+    """Starts the zone's other replica, kills the leader, and waits for the election."""
+    assert demo.uses_etcd, "failover needs etcd, but this demo uses SQLite"
+    federation = demo.federation
+    leader = federation.wait_for_leader(ZONE)
+    standby = 2 if leader == 1 else 1
+    yield f"Starting standby replica r{standby} of {ZONE}."
+    federation.start_controller(ZONE, standby)
+    federation.wait_for_authority(ZONE, replica=standby)
+    federation.processes.pop(f"{ZONE}/r{leader}").kill()
+    killed_s = time.monotonic()
+    yield f"Killed the leader, r{leader}. Its etcd lease expires within {LEASE_TTL_S:.0f}s."
+    elected = federation.wait_for_leader(ZONE)
+    yield f"r{elected} became the leader after {time.monotonic() - killed_s:.1f}s."
+
+
+ACTIONS = {"partition": partition, "heal": heal, "failover": failover}
+
+
+@contextlib.contextmanager
+def serve_faults(demo: Demo) -> Iterator[Path]:
+    """Serves the `demo` command, one action at a time, until the block ends. Yields the Unix socket's path."""
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            action = ACTIONS[self.rfile.readline().decode().strip()]
+            try:
+                for message in action(demo):
+                    self.reply(message)
+            except (AssertionError, ClientError, TimeoutError) as error:
+                self.reply(f"Error: {error}")
+            else:
+                self.reply(SUCCESS)
+
+        def reply(self, line: str) -> None:
+            # An action runs to completion even if the user has interrupted the client.
+            with contextlib.suppress(OSError):
+                self.wfile.write(f"{line}\n".encode())
+
+    path = demo.federation.directory / "faults.sock"
+    # Not a threading server: the kernel kills a replica when the thread that started it exits.
+    with socketserver.UnixStreamServer(str(path), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield path
+        finally:
+            server.shutdown()

@@ -1,0 +1,114 @@
+"""Fills the demo with nodes, roles, drift, a rollout and a fictitious advisory."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import shlex
+import shutil
+import zipfile
+from datetime import UTC, datetime
+from pathlib import Path
+
+from souverix.cli.exit_codes import ExitCode
+from souverix.cli.main import run
+from souverix.v1 import node_pb2
+from tools.demo.federation import ISLAND, NODE_COUNT, ROOT, SIMULATED, ZONE, Demo
+from tools.lab.layout import OPERATOR
+from tools.lab.waiting import wait_until
+
+#: A user with read-only access.
+VIEWER = "viewer"
+
+ADVISORY = "x_SAMPLE-0001"
+ROLLOUT = f"{ZONE}/gateway"
+
+
+def populate(demo: Demo) -> None:
+    """Starts the nodes, creates the sample data, and waits until the root has a report from every node.
+
+    `SOUVERIX_CONTEXTS` must name the demo's contexts. Raises `AssertionError` or `TimeoutError` if a step fails.
+    """
+    federation = demo.federation
+    ctl(f"create role-binding {ROOT} --role log-reader --member user:{OPERATOR}")
+    ctl(f"create role-binding {ROOT} --role viewer --member user:{VIEWER}")
+    ctl("create advisories", _write_advisory(federation.directory))
+
+    # The island learns its place in the tree from its first bundle.
+    federation.wait_for_leader(ISLAND)
+    _carry_bundle(demo, ROOT, ISLAND)
+    for zone in (ISLAND, ZONE):
+        federation.wait_for_authority(zone)
+        # Drift is only reported by default, so these nodes keep drifting until the user enables correction.
+        ctl(
+            f"--context {zone} create policy {zone}/radio --node-tag radio"
+            " --config channel=6 --config power=20 --yes"
+        )
+        demo.start_simulated_nodes(zone)
+    demo.start_host_node()
+
+    _wait_for_reports(demo, ISLAND, SIMULATED[ISLAND])
+    _carry_bundle(demo, ISLAND, ROOT)
+    _wait_for_reports(demo, ROOT, NODE_COUNT)
+    # The rollout leaves out the radio nodes, because an update would also correct their drift.
+    ctl(
+        f"create rollout {ROLLOUT} --target-version souverix-rempart-1.5.0 --filter labels.site=depot"
+        " --wave 25% --wave 50% --max-unavailable 2 --soak-time 2m --yes"
+    )
+    # The root now knows which advisories the island needs.
+    _carry_bundle(demo, ROOT, ISLAND)
+
+
+def ctl(line: str, *paths: Path) -> str:
+    """Runs the CLI with the arguments in `line` and `paths`, and returns its output.
+
+    The CLI runs in this process, which saves a Python start-up per call. Raises `AssertionError` if it fails.
+    """
+    output = io.StringIO()
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+        code = run([*shlex.split(line), *map(str, paths)])
+    if code == ExitCode.INTERRUPTED:
+        raise KeyboardInterrupt
+    assert code == ExitCode.OK, f"`{line}` failed: {output.getvalue()}"
+    return output.getvalue()
+
+
+def _carry_bundle(demo: Demo, source: str, destination: str) -> None:
+    recipient = demo.federation.plan(destination).controller
+    ctl(f"--context {source} bundle export --to {recipient} --out", demo.stick)
+    ctl(f"--context {destination} bundle import", *demo.stick.iterdir())
+    shutil.rmtree(demo.stick)
+
+
+def _wait_for_reports(demo: Demo, domain: str, count: int) -> None:
+    request = node_pb2.ListNodesRequest(
+        domain=domain, include_subtree=True, filter="phase != PROVISIONING"
+    )
+    with demo.federation.client(domain) as client:
+        wait_until(
+            lambda: len(client.fetch_all(request).nodes) == count,
+            f"reports from {count} nodes at {domain}",
+        )
+
+
+def _write_advisory(directory: Path) -> Path:
+    """Writes an OSV archive with one advisory, for package versions that only simulated nodes have."""
+    advisory = {
+        "id": ADVISORY,
+        "modified": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+        "summary": "Sample advisory for the demo; not a real vulnerability",
+        "severity": [{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:N/A:N"}],
+        "affected": [
+            {
+                "package": {"ecosystem": "PyPI", "name": "souverix-control-plane"},
+                "ranges": [
+                    {"type": "ECOSYSTEM", "events": [{"introduced": "2.0.0"}, {"fixed": "2.1.0"}]}
+                ],
+            }
+        ],
+    }
+    path = directory / "sample-advisories.zip"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr(f"{ADVISORY}.json", json.dumps(advisory))
+    return path
