@@ -80,6 +80,8 @@ def test_a_leader_paused_beyond_its_lease_writes_nothing_more_when_it_wakes(
         federation.clients(DOMAIN, new) as at_new,
     ):
         wait_until(lambda: _nodes(at_old), "the node known to the old leader")
+        # The node is listed before its handshake ends, and a stalled handshake has a much longer timeout than a link.
+        _ping(at_old)
         federation.processes[f"{DOMAIN}/r{old}"].pause()
         wait_until(
             lambda: _is_leader(federation, new), "the other replica leader after the lease ran out"
