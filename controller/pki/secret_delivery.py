@@ -5,13 +5,12 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Protocol
 
-from souverix.agent.v1.action_pb2 import ResolvedConfig
-
 from controller.config.moved import read_moves
 from controller.config.sections import ControllerSection
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.key_store import KeyStore
 from federation.state.state import State
+from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.trust.documents import Json
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets

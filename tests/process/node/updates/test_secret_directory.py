@@ -13,8 +13,8 @@ from typing import cast
 from unittest.mock import patch
 
 import pytest
-from souverix.agent.v1.action_pb2 import ResolvedConfig
 
+from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.configuration import ConfigurationStore
