@@ -9,8 +9,7 @@ Lists and scalars, including encrypted secrets, are atomic.
     {a: 1}        {a: 2}        {a: 3}              overlap at a
     {a: [1]}      {a: [1, 2]}   {a: [0, 1]}         overlap at a
 
-Removing an object overlaps with any edit inside it. Top-level objects are the exception, because protobuf's JSON
-mapping omits an empty map: removing the last label does not overlap with adding another one.
+Removing an object overlaps with any edit inside it.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) 
         return theirs
     is_removed = ours is _ABSENT or theirs is _ABSENT
     objects = [{} if each is _ABSENT else each for each in (base, ours, theirs)]
-    if (is_removed and len(path) > 1) or not all(isinstance(each, dict) for each in objects):
+    if is_removed or not all(isinstance(each, dict) for each in objects):
         overlaps.append(path)
         return ours
     merged = {}
@@ -55,7 +54,7 @@ def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) 
         old, our, their = (each.get(key, _ABSENT) for each in objects)
         if (value := _merge((*path, key), old, our, their, overlaps)) is not _ABSENT:
             merged[key] = value
-    return _ABSENT if is_removed and not merged else merged
+    return merged
 
 
 def _equal(left: Any, right: Any) -> bool:

@@ -177,6 +177,31 @@ def test_a_rejected_merge_names_its_obstacle(fleet: Fleet, zone: Controller) -> 
     assert "one side deleted the resource" in merge_error(zone, deletion)
 
 
+def test_removing_the_last_key_does_not_overlap_with_adding_another(
+    fleet: Fleet, zone: Controller
+) -> None:
+    zone.ctl("set conflict --keep-both", diverge(fleet, zone, "label node n1", "site-", "a=1"))
+    assert zone.node("n1").spec.labels == {"a": "1"}
+
+    conflict = diverge(fleet, zone, "set policy zone/sip", "--unset-config port", "--config a=1")
+    zone.ctl("set conflict --keep-both", conflict)
+    assert config_of(zone, "zone/sip") == {"a": 1}
+
+
+def test_removing_a_configuration_overlaps_with_adding_a_key(
+    fleet: Fleet, zone: Controller, tmp_path: Path
+) -> None:
+    """A merge would replace the nodes' whole configuration with the new key, which neither side asked for."""
+    zone.ctl("set policy zone/sip --config-mode replace")
+    file = tmp_path / "policy.yaml"
+    file.write_text("policy: {name: domains/zone/policies/sip, spec: {configuration: null}}")
+    conflict = diverge(
+        fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config a=1"
+    )
+
+    assert "overlap in policy.configuration" in merge_error(zone, conflict)
+
+
 def test_role_bindings_merge_only_in_their_labels(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create role-binding zone/ops --role viewer --member user:bob")
     command = "set role-binding zone/ops"

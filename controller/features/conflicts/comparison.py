@@ -191,6 +191,10 @@ def _document(value: Any) -> Document:
     if ParseDict(document, type(value)()) != value:
         raise _Obstacle("a value has fields that this controller's version does not know")
     document.pop("config_hash", None)
+    # The JSON mapping omits empty maps, but removing the last label must not overlap with adding another one.
+    for field in value.DESCRIPTOR.fields:
+        if field.message_type and field.message_type.GetOptions().map_entry:
+            document.setdefault(field.name, {})
     return document
 
 

@@ -65,8 +65,3 @@ def test_an_edit_split_between_two_sides_is_reassembled(
 def test_overlaps_are_named(base: Document, ours: Document, theirs: Document) -> None:
     merge = merge_documents({"config": base}, {"config": ours}, {"config": theirs})
     assert merge.overlaps == [("config", "a")]
-
-
-def test_removing_the_last_label_does_not_overlap_with_adding_another() -> None:
-    merge = merge_documents({"labels": {"a": "1"}}, {}, {"labels": {"a": "1", "b": "2"}})
-    assert merge == ({"labels": {"b": "2"}}, [])
