@@ -10,6 +10,7 @@ import pytest
 
 from controller.config.file import load_config
 from controller.pki.credentials import load_signer
+from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
@@ -97,6 +98,19 @@ def test_one_stick_serves_many_trips_without_being_emptied(
     assert output.count(f"skipped, addressed to {root.id}") == 2
     assert output.count("skipped, BUNDLE_EXPIRED") == 1
     assert output.count("ALREADY_APPLIED") == 1
+
+
+def test_an_expired_bundle_does_not_block_other_exporters(fleet: Fleet, island: Controller) -> None:
+    root, ship = fleet.root, fleet.add_air_gapped_controller("ship")
+    root.send_bundle(ship)
+    [expired] = island.export_bundle(root, "--valid-for", "5s")
+    fleet.advance(seconds=6)
+    create_policy(ship, "ship/sip")
+
+    output = root.ctl("bundle import", expired, *ship.export_bundle(root), code=ExitCode.CONFLICT)
+
+    assert "sip" in policies(root, "ship")
+    assert f"{expired.name}: not imported, BUNDLE_EXPIRED" in output.err
 
 
 def test_a_bundle_omits_acknowledged_events(fleet: Fleet, island: Controller) -> None:

@@ -266,17 +266,22 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     """
     manifests = _skip_other_recipients(session, {path: _read_manifest(path) for path in files})
     waiting = list(manifests)
+    outdated: list[Refused] = []
     while waiting:
         gaps = []
         for path in waiting:
             try:
                 result = _import_one(session, path, check_only=check_only)
             except Refused as error:
-                if error.reason not in OUTDATED_REASONS or not _is_superseded(path, manifests):
+                if error.reason not in OUTDATED_REASONS:
                     raise
-                session.output.warn(
-                    f"{path.name}: skipped, {error.reason}; a newer bundle replaces it"
-                )
+                if _is_superseded(path, manifests):
+                    session.output.warn(
+                        f"{path.name}: skipped, {error.reason}; a newer bundle replaces it"
+                    )
+                else:
+                    session.output.warn(f"{path.name}: not imported, {error.reason}")
+                    outdated.append(error)
                 continue
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
                 gaps.append((path, result))
@@ -290,6 +295,9 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
         waiting = [path for path, _ in gaps]
+    # Raised last, so that one exporter's old file does not block the bundles of the others.
+    if outdated:
+        raise outdated[0]
 
 
 def _read_manifest(path: Path) -> bundle_pb2.Manifest:
