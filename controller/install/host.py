@@ -37,7 +37,7 @@ from federation.events.identifiers import controller_id_of
 from souverix.diagnosis.service import Service, why_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
-from souverix.join.service import SETTINGS_DIRECTORY, start_service
+from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.pkcs11.keys import (
     ensure_authority_key,
 )
@@ -208,7 +208,13 @@ class Installation:
         """
         self.check_host()
         with as_service():
+            self.check_log_files()
             return self.log.checked_settings(self.domain)
+
+    def check_log_files(self) -> None:
+        """Raises `LogRefused` if systemd will run the controller, and hide a file that its log needs."""
+        if is_service(self.settings_file):
+            self.log.check_visible_to_unit()
 
     def check_host(self) -> None:
         """Raises `click.UsageError` for equal ports, and `click.ClickException` for an unwritable or used directory."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
 import click
@@ -21,6 +23,9 @@ INSTALL_ETCD = (
 _ALTERNATIVES = (
     "Alternatively, use --log sqlite for a small site, or --etcd-endpoints for an existing cluster."
 )
+
+#: The directories that `ProtectHome` and `PrivateTmp` hide from the controller's systemd unit.
+HIDDEN_FROM_UNIT = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 only compared
 
 _FILE = click.Path(exists=True, dir_okay=False)
 
@@ -72,6 +77,19 @@ class LogOptions:
         # The absolute path is stored, because the service has a different PATH.
         binary = find_etcd(self.etcd_binary, f"{INSTALL_ETCD} {_ALTERNATIVES}")
         return {"kind": "etcd", "etcd_binary": binary}
+
+    def check_visible_to_unit(self) -> None:
+        """Raises `LogRefused` if the systemd unit's sandbox hides the etcd executable or a credential file."""
+        files = [self.etcd_ca, self.etcd_cert, self.etcd_key, self.etcd_password_file]
+        if self.log == "etcd" and self.etcd_endpoints is None:
+            files.append(shutil.which(self.etcd_binary))
+        for file in filter(None, files):
+            for path in (os.path.abspath(file), os.path.realpath(file)):
+                if any(map(Path(path).is_relative_to, HIDDEN_FROM_UNIT)):
+                    raise LogRefused(
+                        f"the controller's systemd unit cannot access {path}, because it is in a home or temporary "
+                        "directory. Put executables in /usr/local/bin, and credentials in /etc/souverix."
+                    )
 
     def check_for_replica(self) -> None:
         """Raises `click.UsageError` if an option selects a backend, which a replica inherits."""

@@ -141,6 +141,7 @@ def _checked_log_settings(
     if not token.details.runs_etcd:
         return {}
     with as_service():
+        installation.check_log_files()
         binary = find_etcd(
             installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}"
         )

@@ -8,7 +8,7 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import LogSection
-from controller.install import host
+from controller.install import host, log_options
 from tests.process.controller.installing import init
 
 
@@ -53,6 +53,22 @@ def test_an_unusable_etcd_is_reported_with_both_alternatives(
     message = init(tmp_path / "host", code=1)
     for expected in (cause, "--log sqlite", "--etcd-endpoints"):
         assert expected in message
+    assert not (tmp_path / "host").exists()
+
+
+@pytest.mark.parametrize("options", ["", "--etcd-endpoints=localhost:1 --etcd-ca=etcd"])
+def test_a_file_that_the_unit_cannot_see_is_rejected(
+    etcd: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str
+) -> None:
+    hidden = tmp_path / "home"
+    hidden.mkdir()
+    etcd.write_text(script_for("3.4.23"))
+    etcd.symlink_to(etcd.rename(hidden / "etcd"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(host, "is_service", lambda _: True)
+    monkeypatch.setattr(log_options, "HIDDEN_FROM_UNIT", (hidden,))
+
+    assert f"cannot access {hidden}" in init(tmp_path / "host", *options.split(), code=1)
     assert not (tmp_path / "host").exists()
 
 
