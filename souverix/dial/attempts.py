@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 import threading
+import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from datetime import UTC, datetime
@@ -204,8 +205,12 @@ def connect(route: Route, timeout_s: float) -> socket.socket:
     tunnel.set_tunnel(route.target, headers={"Host": route.target, **headers})
     try:
         tunnel.connect()
-    except http.client.HTTPException as error:
+    except (http.client.HTTPException, OSError) as error:
         tunnel.close()
+        # Python 3.11.2 does not close the proxy's response, which keeps the socket open while a frame refers to it.
+        traceback.clear_frames(error.__traceback__)
+        if not isinstance(error, http.client.HTTPException):
+            raise
         raise OSError("the proxy does not speak HTTP") from error
     return tunnel.sock
 

@@ -13,9 +13,11 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.dial import routes
+from souverix.dial import attempts, routes
 from souverix.dial.attempts import open_socket
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
+from souverix.dial.proxies import Proxy
+from souverix.dial.routes import Route
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials
@@ -202,6 +204,20 @@ async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
             ) as error:
                 await dial
             assert "secret" not in str(error.value)
+
+
+def test_a_rejected_proxy_connection_is_closed_while_its_error_is_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ours, proxy = socket.socketpair()
+    with ours, proxy:
+        monkeypatch.setattr(socket, "create_connection", lambda *_: ours)
+        monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
+        proxy.sendall(b"HTTP/1.1 403 Forbidden\r\n\r\n")
+        route = Route("hub.example:7400", "hub.example:7400", Proxy("proxy.example:3128"))
+        with pytest.raises(OSError, match="403") as _kept:
+            attempts.connect(route, timeout_s=60)
+        assert ours.fileno() == -1
 
 
 async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
