@@ -76,7 +76,9 @@ def whole_numbers(value: Any) -> Any:
         return {key: whole_numbers(each) for key, each in value.items()}
     if isinstance(value, list):
         return [whole_numbers(each) for each in value]
-    return int(value) if isinstance(value, float) and value.is_integer() else value
+    # Larger numbers stay floating point: as integers, they would be rejected when the document is read back.
+    is_exact = isinstance(value, float) and value.is_integer() and abs(value) <= 2**53
+    return int(value) if is_exact else value
 
 
 def counted(number: int, noun: str) -> str:

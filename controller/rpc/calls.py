@@ -316,6 +316,10 @@ class PermissionCheck:
         self._authorizer.admit(self._method, self._request, caller_of(self._context))
         self._version = self._authorizer.version
 
+    def sees(self, domain: str) -> bool:
+        """Returns whether the caller may read a domain's data."""
+        return self._authorizer is None or self._authorizer.sees(caller_of(self._context))(domain)
+
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
     """Identifies callers, turns exceptions into a status, and audits refused changes and refused callers."""
@@ -372,9 +376,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 try:
                     identity = self._authenticate(context)
                     _check_parsed(request)
-                    PermissionCheck(self._authorizer, method, request, context).renew()
+                    permission = PermissionCheck(self._authorizer, method, request, context)
+                    permission.renew()
                     if self._reads is not None:
-                        await self._reads.begin(method, request, context)
+                        await self._reads.begin(method, request, context, permission.sees)
                     if not isinstance(request, AsyncIterator):
                         return await inner(request, context)
                     async with self._track(identity):
@@ -394,7 +399,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                             await _answer(inner, request, context, permission)
                             return
                         async with self._reads.while_fresh(method):
-                            await self._reads.begin(method, request, context)
+                            await self._reads.begin(method, request, context, permission.sees)
                             await _answer(inner, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._refuse(method, request, context, error)

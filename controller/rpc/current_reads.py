@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
@@ -42,6 +42,9 @@ AS_OF_METADATA = "souverix-as-of"
 #: Metadata key for the reason why newer data may exist, beside `AS_OF_METADATA`.
 CAUSE_METADATA = "souverix-as-of-cause"
 
+#: Metadata key for an abbreviated list of the unreachable domains that the caller may read, beside `AS_OF_METADATA`.
+DOMAINS_METADATA = "souverix-as-of-domains"
+
 
 class Cause(StrEnum):
     """Why an answer may be old."""
@@ -60,7 +63,7 @@ CONFIRM_TIMEOUT_S = 3.0
 #: Longest wait for nodes with changes that lists and counts do not include yet, in seconds.
 PENDING_TIMEOUT_S = 3.0
 
-#: Maximum number of unreachable domains named in a refusal.
+#: Maximum number of unreachable domains named in a refusal or in metadata.
 MAX_DOMAINS_NAMED = 5
 
 
@@ -124,8 +127,13 @@ class CurrentReads:
         self._replica = replica
         self._freshness = replica.freshness
 
-    async def begin(self, method: str, request: Any, context: Any) -> None:
-        """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one."""
+    async def begin(
+        self, method: str, request: Any, context: Any, sees: Callable[[str], bool]
+    ) -> None:
+        """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one.
+
+        `sees` tells which domains the metadata may name.
+        """
         rule = METHODS.get(method)
         if rule is None or not _is_read(request):
             return
@@ -134,9 +142,12 @@ class CurrentReads:
             await self._check(method, request, rule.scope, consistency)
         age = self._age(method, request, rule.scope)
         if age is not None:
-            known_ms, cause = age
-            metadata = ((AS_OF_METADATA, _format_time(known_ms)), (CAUSE_METADATA, cause.value))
-            await context.send_initial_metadata(metadata)
+            known_ms, cause, domains = age
+            metadata = [(AS_OF_METADATA, _format_time(known_ms)), (CAUSE_METADATA, cause.value)]
+            known = self._replica.state.authority.records
+            if visible := [domain for domain in domains if domain in known and sees(domain)]:
+                metadata.append((DOMAINS_METADATA, _abbreviate(visible)))
+            await context.send_initial_metadata(tuple(metadata))
 
     @contextlib.asynccontextmanager
     async def while_fresh(self, method: str) -> AsyncIterator[None]:
@@ -151,13 +162,15 @@ class CurrentReads:
         except ReplicaStale as error:
             raise self._refusal() from error
 
-    def _age(self, method: str, request: Any, scope: ScopeRule) -> tuple[int, Cause] | None:
-        """Returns the time up to which the requested domains are known here, in ms, and why it is not now. Returns None
-        if they are current.
+    def _age(
+        self, method: str, request: Any, scope: ScopeRule
+    ) -> tuple[int, Cause, list[str]] | None:
+        """Returns the time up to which the requested domains are known here, in ms, why it is not now, and which of
+        them are unreachable. Returns None if they are current.
         """
         freshness, replica = freshness_of(self._replica), self._replica
         if self._freshness.is_stale:
-            return freshness.known_ms, Cause.LOG
+            return freshness.known_ms, Cause.LOG, []
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
         find_domains = domains_of if _has_as_of_time(method) else requested_domains
@@ -166,7 +179,7 @@ class CurrentReads:
         if not cut_off:
             return None
         is_planned = all(freshness.is_between_syncs(domain) for domain in cut_off)
-        return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK
+        return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK, sorted(cut_off)
 
     async def _check(self, method: str, request: Any, scope: ScopeRule, consistency: str) -> None:
         if consistency != CURRENT:

@@ -370,6 +370,8 @@ class AsyncClient:
         if as_of is not None and address not in self._stale_addresses:
             self._stale_addresses.add(address)
             cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
+            if domains := fields.get("souverix-as-of-domains"):
+                cause += f" (affects {domains})"
             age = "a domain was never heard of" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
 

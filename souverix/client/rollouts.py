@@ -40,7 +40,11 @@ def not_updated_in(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:
 
 def describe_content(content: rollout_pb2.RolloutContent) -> str:
     """Says what a name in a target stood for when the revision was written."""
-    return f"{content.name} is {', '.join(content.digests) or 'only a name'}"
+    if content.digests:
+        return f"{content.name} is {', '.join(content.digests)}"
+    if content.name.startswith("policy "):
+        return f"{content.name} is not defined"
+    return f"no artifact is registered for {content.name}"
 
 
 def describe_update(change: rollout_pb2.VulnerabilityChange) -> str:

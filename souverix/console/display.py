@@ -154,12 +154,13 @@ def format_time(time: Timestamp) -> str:
     return datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def format_date(time: Timestamp | datetime) -> str:
+def format_date(time: Timestamp | datetime, *, seconds: bool = False) -> str:
     """Returns a time for people: "24 Dec 2026, 08:00 UTC"; empty if it is not set. Without a zone, it is in UTC."""
     if isinstance(time, Timestamp):
-        return format_date(time.ToDatetime()) if time.seconds else ""
+        return format_date(time.ToDatetime(), seconds=seconds) if time.seconds else ""
     at = time.astimezone(UTC) if time.tzinfo else time
-    return f"{at.day} {at:%b %Y, %H:%M} UTC"
+    clock = f"{at:%H:%M:%S}" if seconds else f"{at:%H:%M}"
+    return f"{at.day} {at:%b %Y}, {clock} UTC"
 
 
 def format_number(value: float) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from pathlib import Path
 
 import yaml
 
@@ -248,3 +249,21 @@ def test_authority_is_transferred_and_shown(fleet: Fleet) -> None:
     assert "repairs" in region.ctl("describe domain zone").out
     fleet.advance(seconds=1)
     assert "1.1.2" in root.ctl("get authority zone").out
+
+
+def test_yaml_output_keeps_integers_and_can_be_read_back(fleet: Fleet, tmp_path: Path) -> None:
+    fleet.root.ctl("create policy global/radio --config channel=36 --config limits=[0.5,1e30]")
+    file = tmp_path / "policy.yaml"
+    file.write_text(fleet.root.ctl("get policy global/radio -o yaml").out)
+
+    assert "channel: 36\n" in file.read_text()
+    fleet.root.ctl("diff -f", file)
+
+
+def test_a_stale_answer_names_only_domains_that_the_user_may_read(fleet: Fleet) -> None:
+    for name in ("east", "west"):
+        fleet.add_air_gapped_controller(name)
+    viewer = fleet.add_user("vera", "viewer", "east")
+
+    assert "(affects east, west)" in fleet.root.ctl("get policies").err
+    assert "(affects east)" in fleet.root.ctl("get policies", user=viewer).err

@@ -100,6 +100,52 @@ def test_keep_both_merges_all_writes_of_each_side_after_a_restart(
     assert len(audit_entries(zone, "MergeConflict")) == 1
 
 
+def test_the_audit_log_names_the_winner_and_the_loser(fleet: Fleet, zone: Controller) -> None:
+    with partitioned(fleet, zone):
+        zone.ctl("label node n1 shelf=3")
+        fleet.advance(seconds=1)
+        fleet.root.ctl("label node n1 owner=noc")
+
+    audit = zone.ctl("get audit --action overrule").out
+    assert "global-control won over zone-control by last-write-wins" in audit
+
+
+@pytest.mark.parametrize(
+    ("command", "resolution"),
+    [
+        ("set conflict {} --keep-both", "merges the changes of all sides"),
+        ("set conflict {} --winner global-control", "the one written at global-control"),
+        ("set policy zone/sip --config a=2", "a later write replaced"),
+    ],
+)
+def test_a_resolved_conflict_shows_what_replaced_the_winner(
+    fleet: Fleet, zone: Controller, command: str, resolution: str
+) -> None:
+    conflict = diverge(fleet, zone, "set policy zone/sip --config", "a=1", "b=1")
+    zone.ctl(command.format(conflict))
+
+    assert "(superseded)" in zone.ctl("get conflicts").out
+    described = zone.ctl("describe conflict", conflict).out
+    assert resolution in described
+    assert re.search(r"\(current value\) +policy.configuration.a ", described)
+    fleet.advance(seconds=2)
+    page = console_page(fleet, "/domains/zone/conflicts?state=settled").text
+    assert resolution in page
+    assert "overruled" not in page
+    assert len(set(re.findall(r", \d\d:\d\d:\d\d UTC", page))) == 2
+
+
+def test_pruning_a_node_warns_that_it_closes_a_conflict(
+    fleet: Fleet, zone: Controller, tmp_path: Path
+) -> None:
+    zone.ctl("label node n1 souverix/owner=git")
+    diverge(fleet, zone, "", "delete node n1", "label node n1 a=1")
+    file = tmp_path / "fleet.yaml"
+    file.write_text("owner: git\n---\nnode: {name: nodes/n2, domain: zone}")
+
+    assert "would close" in zone.ctl("diff --prune -f", file, code=ExitCode.DIFFERENT).err
+
+
 def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)

@@ -75,12 +75,12 @@ class Demo:
         assert last.in_sync, f"{domain} did not sync with its parent"
 
     def start_simulated_nodes(self, zone: str) -> None:
-        """Registers a zone's simulated nodes and starts their agents. Every third node has the tag `radio`."""
+        """Registers a zone's simulated nodes and starts their agents. The first four have the tag `radio`."""
         federation, edge = self.federation, node_pb2.NODE_KIND_EDGE
         names = node_names(f"{zone}-n", SIMULATED[zone])
         for site, tags, nodes in (
-            ("harbour", ["gateway", "radio"], names[::3]),
-            ("depot", ["gateway"], names[1::3] + names[2::3]),
+            ("harbour", ["gateway", "radio"], names[:4]),
+            ("depot", ["gateway"], names[4:]),
         ):
             spec = node_pb2.NodeSpec(kind=edge, tags=tags, labels={"site": site})
             federation.create_nodes(zone, nodes, spec)

@@ -54,7 +54,7 @@ def populate(demo: Demo) -> None:
     # The rollout leaves out the radio nodes, because an update would also correct their drift.
     ctl(
         f"create rollout {ROLLOUT} --target-version souverix-rempart-1.5.0 --filter labels.site=depot"
-        " --wave 25% --wave 50% --max-unavailable 2 --soak-time 2m --yes"
+        " --wave 25% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
     )
     # The root now knows which advisories the island needs.
     _carry_bundle(demo, ROOT, ISLAND)

@@ -1,10 +1,12 @@
-"""Pings a node and watches the result. Usage: ping.py ADDRESS TLS_DIR NODE"""
+"""Pings a node and watches the result."""
 
 import sys
 
 from souverix.client import Client, Context
 from souverix.v1.command_pb2 import DeliveryState, IssueCommandRequest, WatchDeliveriesRequest
 
+if len(sys.argv) != 4:
+    sys.exit("usage: ping.py ADDRESS TLS_DIR NODE")
 address, tls, node = sys.argv[1:]
 
 with Client(Context(server=address, tls=tls)) as client:

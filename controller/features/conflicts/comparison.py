@@ -7,6 +7,7 @@ It is read from the log. Nothing extra is stored or replicated, and compaction e
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Callable, Sequence
 from functools import reduce
@@ -97,6 +98,11 @@ async def compare(replica: Replica, conflict_id: str) -> Comparison:
                 diff=await asyncio.to_thread(_diff, key.aspect, base, side.body()),
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
+            current = state.winner(key)
+            if current and not (key in state.conflicts.open_keys or resource_obstacle(state, key)):
+                value = current.body()
+                message.resolution = await _resolution(history, base, sides, value)
+                message.current.CopyFrom(await asyncio.to_thread(_diff, key.aspect, base, value))
             raise _Obstacle("the conflict is resolved")
         if obstacle := resource_obstacle(state, key):
             raise _Obstacle(obstacle)
@@ -183,6 +189,19 @@ async def _merge_sides(history: _History, sides: Sequence[Write]) -> tuple[Docum
         document, paths = await asyncio.to_thread(merge_documents, base, document, theirs)
         overlaps.update(paths)
     return document, overlaps
+
+
+async def _resolution(history: _History, base: Any, sides: Sequence[Write], current: Any) -> str:
+    """Describes how the current value relates to the values of a resolved conflict."""
+    for side in sides:
+        if side.body() == current:
+            return f"the current value is the one written at {side.origin.controller}"
+    with contextlib.suppress(_Obstacle):
+        document, overlaps = await _merge_sides(history, sides)
+        merged = await asyncio.to_thread(_validated, sides[0].aspect, document, base, sides)
+        if not overlaps and merged == current:
+            return "the current value merges the changes of all sides"
+    return "a later write replaced the conflicting values"
 
 
 def _document(value: Any) -> Document:

@@ -32,7 +32,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import audit_pb2, authority_pb2
+from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
 
 #: How often work that depends on clocks is checked, because no commit announces it. An idle peer reports its clock
 #: twice in this time.
@@ -255,14 +255,19 @@ def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
         "siblings": str(len(record.siblings)),
         "winner": winner,
     }
+    winners = sorted({each.controller for each in record.siblings if each.winner})
+    losers = sorted({each.controller for each in record.siblings if not each.winner})
+    message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
     if reason := win_reason_of(record.siblings):
         details["why"] = WIN_EXPLANATIONS[reason]
+        is_later = reason == conflict_pb2.WIN_REASON_LATER_WRITE
+        message += " by last-write-wins" if is_later else f" because {details['why']}"
     if left_out:
         details["values_left_out"] = str(left_out)
     return audit_pb2.AuditRecord(
         action="conflict.recorded",
         resource=f"domains/{record.domain}/{record.subject}",
-        message=details.get("why"),
+        message=message,
         way=audit_pb2.AUDIT_WAY_CONFLICT,
         details=details,
     )

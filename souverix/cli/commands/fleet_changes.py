@@ -186,8 +186,10 @@ def _owner_of(resource: Any) -> str:
 
 
 def list_declared(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
-    """Returns all resources of a kind, with the fields that files contain. Raises Refused."""
+    """Returns all resources of a kind, with their conflicts and the fields that files contain. Raises Refused."""
     request = kind.request("List")
     mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
+    if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:
+        mask.paths.append("conflicted_aspects")
     fill(request, {"read_mask": mask, **fields})
     return items_of(session.connection.fetch_all(request))

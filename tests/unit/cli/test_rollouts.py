@@ -125,6 +125,21 @@ async def test_status_counts_nodes_that_were_left_out_and_a_watch_ends_at_a_paus
     assert "version 2.0 is sha256:ab" in ran.err
 
 
+async def test_status_does_not_count_updates_in_progress_as_failures(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script(
+        controller,
+        waves=[{"updating": 1, "soaking": 1}],
+        contents=[{"name": "version 2.0"}],
+        used={"failures": 2},
+        budget={"failures": 10},
+    )
+    ran = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
+    assert "2 in progress, 0 failed (limit 10)" in ran.err
+    assert "no artifact is registered for version 2.0" in ran.err
+
+
 def test_a_zone_that_is_cut_off_does_not_claim_that_the_others_stand_still() -> None:
     (note,) = cut_off_notes([rollout_pb2.RolloutDomain(domain="a", unreachable=True)])
     assert "the last that are known here" in note

@@ -21,6 +21,8 @@ from souverix.v1 import aspect_names, conflict_pb2
 
 
 def _winner(conflict: conflict_pb2.Conflict) -> str:
+    if conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED:
+        return "(superseded)"
     winners = [f"{each.controller}:{each.sequence}" for each in conflict.values if each.winner]
     return "".join(winners[:1])
 
@@ -74,10 +76,13 @@ def describe_conflict(session: Session, name: str) -> None:
     output.line()
     if comparison.base_retained:
         rows = [(side.controller, *row) for side in comparison.sides for row in _rows(side.diff)]
+        rows += [("(current value)", *row) for row in _rows(comparison.current)]
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
         output.line(f"changes are unknown: {comparison.merge_obstacle}")
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
+        resolution = comparison.resolution or "a later write superseded it"
+        output.line(f"resolved: the winner above was provisional; {resolution}")
         return
     command = f"souverixctl set conflict {options.short_name(name)}"
     if comparison.HasField("merged"):

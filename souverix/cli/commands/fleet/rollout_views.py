@@ -141,9 +141,11 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     if others := not_updated_in(rollout.waves):
         output.note(f"updated: {updated_share(rollout)}; {others}")
     used, budget = rollout.used, rollout.budget
+    in_progress = sum(wave.updating + wave.soaking for wave in rollout.waves)
+    failed = sum(wave.failed for wave in rollout.waves)
     output.note(
-        f"unavailable: {used.unavailable} of {budget.unavailable}; failed, or may fail: {used.failures} of"
-        f" {budget.failures}"
+        f"{in_progress} in progress, {failed} failed (limit {budget.failures});"
+        f" {used.unavailable} unavailable (limit {budget.unavailable})"
     )
 
 
