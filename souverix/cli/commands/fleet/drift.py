@@ -44,7 +44,8 @@ def _stale(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
     """Returns the age of the compared state, in whole seconds."""
     if not message.HasField("stale_by"):
         return ""
-    return format_duration(float(int(seconds_of(message.stale_by))))
+    seconds = int(seconds_of(message.stale_by))
+    return format_duration(seconds) if seconds else "0s"
 
 
 DOMAIN_COLUMNS: Columns = {
