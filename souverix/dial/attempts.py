@@ -168,7 +168,7 @@ def cause_of(error: BaseException | None) -> str:
     """Returns, for people, why `connect` or a TLS handshake has failed."""
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
         return NO_TLS
-    if isinstance(error, ssl.SSLEOFError | ConnectionResetError):
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionResetError):
         return "it closed the connection; a relay does so while it reaches no controller"
     return _explained(getattr(error, "strerror", None) or str(error))
 
