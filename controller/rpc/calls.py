@@ -279,7 +279,6 @@ async def _answer(
     permission: PermissionCheck,
 ) -> None:
     """Answers a call with a stream of responses."""
-    _check_parsed(request)
     permission.renew()
     argument = _parsed(request) if isinstance(request, AsyncIterator) else request
     responses = inner(argument, context)
@@ -394,7 +393,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             with serving():
                 try:
                     async with self._track(self._authenticate(context)):
+                        _check_parsed(request)
                         permission = PermissionCheck(self._authorizer, method, request, context)
+                        permission.renew()
                         if self._reads is None:
                             await _answer(inner, request, context, permission)
                             return

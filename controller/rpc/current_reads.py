@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
@@ -18,6 +18,7 @@ import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
+from controller.auth.authorizer import DomainVisibility
 from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.scope import ScopeRule, domains_of
 from controller.errors.exceptions import ServiceError
@@ -127,20 +128,18 @@ class CurrentReads:
         self._replica = replica
         self._freshness = replica.freshness
 
-    async def begin(
-        self, method: str, request: Any, context: Any, sees: Callable[[str], bool]
-    ) -> None:
+    async def begin(self, method: str, request: Any, context: Any, sees: DomainVisibility) -> None:
         """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one.
 
-        `sees` tells which domains the metadata may name.
+        `sees` tells which domains the caller may read.
         """
         rule = METHODS.get(method)
         if rule is None or not _is_read(request):
             return
         consistency = dict(context.invocation_metadata() or ()).get(DEMAND_METADATA)
         if consistency is not None:
-            await self._check(method, request, rule.scope, consistency)
-        age = self._age(method, request, rule.scope)
+            await self._check(method, request, rule.scope, sees, consistency)
+        age = self._age(method, request, rule.scope, sees)
         if age is not None:
             known_ms, cause, domains = age
             metadata = [(AS_OF_METADATA, _format_time(known_ms)), (CAUSE_METADATA, cause.value)]
@@ -163,7 +162,7 @@ class CurrentReads:
             raise self._refusal() from error
 
     def _age(
-        self, method: str, request: Any, scope: ScopeRule
+        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility
     ) -> tuple[int, Cause, list[str]] | None:
         """Returns the time up to which the requested domains are known here, in ms, why it is not now, and which of
         them are unreachable. Returns None if they are current.
@@ -173,15 +172,19 @@ class CurrentReads:
             return freshness.known_ms, Cause.LOG, []
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
-        find_domains = domains_of if _has_as_of_time(method) else requested_domains
-        domains = find_domains(scope, request, replica.state, own_domain)
+        if _has_as_of_time(method):
+            domains = domains_of(scope, request, replica.state, own_domain)
+        else:
+            domains = requested_domains(scope, request, replica.state, own_domain, sees)
         cut_off = freshness.cut_off(sorted(domains))
         if not cut_off:
             return None
         is_planned = all(freshness.is_between_syncs(domain) for domain in cut_off)
         return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK, sorted(cut_off)
 
-    async def _check(self, method: str, request: Any, scope: ScopeRule, consistency: str) -> None:
+    async def _check(
+        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility, consistency: str
+    ) -> None:
         if consistency != CURRENT:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
@@ -193,7 +196,7 @@ class CurrentReads:
                 await self._freshness.confirm()
         except (LogError, TimeoutError) as error:
             raise self._refusal() from error
-        self._check_domains(method, request, scope)
+        self._check_domains(method, request, scope, sees)
         if _counts_nodes(method, request):
             await self._check_pending()
 
@@ -209,10 +212,14 @@ class CurrentReads:
                     {"next_step": "repeat in a moment, or accept stale reads"},
                 )
 
-    def _check_domains(self, method: str, request: Any, scope: ScopeRule) -> None:
+    def _check_domains(
+        self, method: str, request: Any, scope: ScopeRule, sees: DomainVisibility
+    ) -> None:
         """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
         state, freshness = self._replica.state, freshness_of(self._replica)
-        requested = requested_domains(scope, request, state, self._replica.config.controller.domain)
+        requested = requested_domains(
+            scope, request, state, self._replica.config.controller.domain, sees
+        )
         cut_off = sorted(freshness.cut_off(sorted(requested)))
         if cut_off:
             raise _not_current(
@@ -268,11 +275,13 @@ def _is_read(request: Any) -> bool:
     return isinstance(request, Message) and "request_id" not in request.DESCRIPTOR.fields_by_name
 
 
-def requested_domains(scope: ScopeRule, request: Any, state: State, own_domain: str) -> set[str]:
+def requested_domains(
+    scope: ScopeRule, request: Any, state: State, own_domain: str, sees: DomainVisibility
+) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
     domains = domains_of(scope, request, state, own_domain)
     if not domains and scope is ScopeRule.LISTED:
-        domains = set(state.authority.records)
+        domains = set(filter(sees, state.authority.records))
     if getattr(request, "include_subtree", False):
         domains = {below for domain in domains for below in state.authority.subtree_of(domain)}
     return domains

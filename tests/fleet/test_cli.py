@@ -6,10 +6,14 @@ import json
 import random
 from pathlib import Path
 
+import grpc
+import pytest
 import yaml
 
 from souverix.cli.exit_codes import ExitCode
+from souverix.v1 import node_pb2
 from tests.fleet.fleet import Fleet
+from tools.lab.stubs import Stub
 
 
 def first_column(table: str) -> list[str]:
@@ -267,3 +271,16 @@ def test_a_stale_answer_names_only_domains_that_the_user_may_read(fleet: Fleet) 
 
     assert "(affects east, west)" in fleet.root.ctl("get policies").err
     assert "(affects east)" in fleet.root.ctl("get policies", user=viewer).err
+
+
+def test_a_current_read_reveals_nothing_about_other_zones(fleet: Fleet) -> None:
+    fleet.add_controller("east")
+    fleet.add_air_gapped_controller("west")
+    viewer = fleet.add_user("vera", "viewer", "east")
+    stub, current = Stub(fleet.root.channel(viewer)), [("souverix-read", "current")]
+
+    everything = node_pb2.WatchNodesRequest(domain="global", include_subtree=True)
+    with pytest.raises(grpc.RpcError) as denied:
+        next(stub.WatchNodes(everything, metadata=current))
+    assert denied.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    assert "west" not in fleet.root.ctl("get policies --current", user=viewer).err
