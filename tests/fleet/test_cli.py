@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import time
 from pathlib import Path
 
 import grpc
@@ -284,3 +285,10 @@ def test_a_current_read_reveals_nothing_about_other_zones(fleet: Fleet) -> None:
         next(stub.WatchNodes(everything, metadata=current))
     assert denied.value.code() is grpc.StatusCode.PERMISSION_DENIED
     assert "west" not in fleet.root.ctl("get policies --current", user=viewer).err
+
+
+def test_an_audit_time_has_milliseconds_on_a_whole_second(fleet: Fleet) -> None:
+    fleet.clock.block(seconds=(-time.time_ns() % 10**9) / 1e9)
+    fleet.root.ctl("create policy global/radio --config channel=36 --yes")
+
+    assert ".000Z " in fleet.root.ctl("get audit --action create --limit 1").out

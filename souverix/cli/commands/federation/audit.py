@@ -21,7 +21,7 @@ from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.output.times import day_of, format_time, time_ago
 from souverix.cli.requests import fill
-from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
+from souverix.cli.results import Columns, coloured, columns_of, present, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
@@ -61,8 +61,13 @@ def _way(entry: audit_pb2.AuditEntry) -> str:
     return f"{way.removeprefix('declared-')} (declared)" if way.startswith("declared-") else way
 
 
+def _format_entry_time(entry: audit_pb2.AuditEntry) -> str:
+    """Always includes milliseconds, so that the table's layout does not depend on the time of an entry."""
+    return entry.time.ToDatetime().isoformat(timespec="milliseconds") + "Z"
+
+
 COLUMNS: Columns = {
-    "TIME": exact_time("time"),
+    "TIME": _format_entry_time,
     "WHO": "record.principal",
     "ACTION": lambda entry: entry.record.verb or _action(entry),
     **columns_of("record.resource", "record.outcome"),
