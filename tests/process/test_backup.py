@@ -16,7 +16,7 @@ from tests.process.policy_load import PolicyLoad, all_policies
 from tests.process.updated_nodes import TOP
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
-from tools.lab.waiting import eventually, wait_until
+from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 
 def restore(federation: LocalFederation, backup: Path, domain: str, replica: int = 1) -> None:
@@ -132,6 +132,11 @@ def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
                 client.wait_for_policy("global", "sip", "v1")
 
 
+#: A test restore runs at low CPU priority, so it gets about a tenth of a normal process's share on a busy machine.
+TEST_RESTORE_DEADLINE_S = 10 * DEADLINE_S
+
+
+@pytest.mark.timeout(2 * TEST_RESTORE_DEADLINE_S)
 def test_scheduled_backups_are_test_restored_and_failures_need_attention(tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     overdue = attention_pb2.ListAttentionItemsRequest(
@@ -149,19 +154,24 @@ def test_scheduled_backups_are_test_restored_and_failures_need_attention(tmp_pat
             "global", f'[backup]\ndirectory = "{directory}"\ninterval_h = 0.0005\nkept = 1'
         )
         federation.start_all()
-        first = eventually(only_verified_backup)
-        eventually(lambda: only_verified_backup(other_than=first))
+        first = eventually(only_verified_backup, TEST_RESTORE_DEADLINE_S)
+        eventually(lambda: only_verified_backup(other_than=first), TEST_RESTORE_DEADLINE_S)
 
         # The controller keeps running with the settings that it has loaded, but these cannot be restored.
         settings = federation.config_path("global")
         valid = settings.read_text()
         settings.write_text(f"{valid}[broken")
 
-        @eventually
-        def _() -> None:
+        def failure_is_reported() -> None:
             assert any("cannot be" in item.cause for item in client.call(overdue).items)
             assert list(directory.glob("*.untested"))
             only_verified_backup()
 
+        eventually(failure_is_reported, TEST_RESTORE_DEADLINE_S)
+
         settings.write_text(valid)
-        wait_until(lambda: not client.call(overdue).items, "the attention item to clear")
+        wait_until(
+            lambda: not client.call(overdue).items,
+            "the attention item to clear",
+            TEST_RESTORE_DEADLINE_S,
+        )
