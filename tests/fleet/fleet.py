@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import shutil
 import sys
 import tempfile
 import threading
@@ -182,6 +183,21 @@ class Controller(Host):
     def create_token(self, *options: object) -> str:
         """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
         return str(self.ctl("create", "token", self.name, *options, "-o", "json").json["fullToken"])
+
+    def back_up(self) -> Path:
+        """Runs `souverixctl backup create`, and returns the backup file."""
+        file = Path(tempfile.mkdtemp(prefix="backup-", dir=self._fleet.directory)) / "backup.age"
+        self.ctl("backup create --out", file)
+        return file
+
+    def restore(self, backup: Path) -> Output:
+        """Erases this host, restores a backup, and starts the controller. Returns the output of `restore`."""
+        self.stop()
+        shutil.rmtree(self.directory)
+        key = self._fleet.offline_dir / "backup-key.txt"
+        output = self.run("restore", backup, "--config", self.settings_file, "--key-file", key)
+        self.start()
+        return output
 
     def export_bundle(self, to: Controller, *options: object) -> list[Path]:
         """Runs `souverixctl bundle export` for a peer, and returns the bundle's files."""
