@@ -30,6 +30,7 @@ from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
 from controller.eventlog.etcd.program import etcd_environment, find_etcd
 from controller.eventlog.membership import ClusterMember, Membership
+from souverix.tasks import restart_on_failure, spawn
 
 START_TIMEOUT_S = 30.0
 """Time limit for etcd to become healthy. After a crash, it needs seconds to replay a large log."""
@@ -132,7 +133,9 @@ class EmbeddedEtcd:
             except BaseException:
                 await self.close()
                 raise
-        self._supervisor = asyncio.create_task(self._supervise(program), name="embedded etcd")
+        self._supervisor = spawn(
+            restart_on_failure(lambda: self._supervise(program)), on_failure=None
+        )
         if member is not None and member.membership.founding_token:
             # If the data is lost, the member must not found the cluster a second time.
             replace(member.membership, founding_token="").write(self._directory)
@@ -245,6 +248,7 @@ class EmbeddedEtcd:
                     f"embedded etcd {'exited' if ended.done() else 'did not start'}; "
                     f"it says: {self._last_output()}"
                 )
+            healthy.result()
         finally:
             for task in (healthy, ended):
                 task.cancel()

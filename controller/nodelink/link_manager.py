@@ -42,6 +42,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.token_bucket import TokenBucket
 from controller.sync.autonomy import is_bound
 from souverix.agent.v1 import nodelink_pb2
+from souverix.tasks import spawn
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import reconnect_pb2
@@ -199,7 +200,7 @@ class LinkManager:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs work that must continue when its link ends. It is cancelled when the leadership ends."""
-        task = asyncio.create_task(work)
+        task = spawn(work, on_failure=None)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

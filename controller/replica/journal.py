@@ -219,6 +219,8 @@ class Journal:
                     "request_id"
                 )
             )
+            # The task also ends if a call to the log is cancelled.
+            self._fail(JournalClosed("the journal was interrupted"))
 
     async def _wait_for_arrivals(self) -> None:
         """Waits until calls that are already on the sockets have joined the next commit. There is no timer, so a single

@@ -51,7 +51,7 @@ from controller.replica.retrying_commits import RETRY_S, LeaderTask, reappend_al
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
-from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
+from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted, run_until_failure
 from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
@@ -59,6 +59,7 @@ from federation.rules.bounds import KnownInvalidations
 from federation.state.moves import PAUSE_REASONS
 from federation.state.state import Applied, State
 from souverix.internal.v1 import event_pb2
+from souverix.tasks import restart_on_failure, spawn
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.keys import Ed25519Verifier
@@ -249,26 +250,23 @@ class Replica:
         """
         try:
             await self._open()
-            await self._run_elections()
+            await run_until_failure(
+                persist_witness(self._witness, self.log, self.state, self._known_head),
+                self.nodes.run(),
+                self.freshness.run(),
+                self._run_elections(),
+            )
         finally:
             await run_uninterrupted(self.store.close())
 
     async def _run_elections(self) -> None:
-        witness = asyncio.create_task(
-            persist_witness(self._witness, self.log, self.state, self._known_head), name="witness"
-        )
-        nodes = asyncio.create_task(self.nodes.run(), name="nodes")
-        freshness = asyncio.create_task(self.freshness.run(), name="freshness")
-        try:
-            while True:
-                lease = await self._run_as_standby()
-                try:
-                    await self._run_as_leader(lease)
-                finally:
-                    with contextlib.suppress(LogError):
-                        await lease.release()
-        finally:
-            await cancel_and_wait(witness, nodes, freshness)
+        while True:
+            lease = await self._run_as_standby()
+            try:
+                await self._run_as_leader(lease)
+            finally:
+                with contextlib.suppress(LogError):
+                    await lease.release()
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
@@ -386,7 +384,7 @@ class Replica:
     async def _run_as_standby(self) -> LeadershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
         follower = asyncio.create_task(self._follow(), name="follow")
-        keys = asyncio.create_task(self.keys.follow_leader(), name="keys")
+        keys = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
         campaign = asyncio.create_task(
             self.log.campaign(candidate_of(self.config), self.config.log.lease_ttl_s),
             name="campaign",

@@ -33,7 +33,7 @@ from controller.replica.retention import Retention
 from controller.rpc.calls import RefusalAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
-from controller.scheduling.tasks import cancel_and_wait
+from controller.scheduling.tasks import cancel_and_wait, failure_of
 from controller.sync.bundle.needed import payloads_for_undo
 from controller.sync.kept_payloads import KeptPayloads
 from controller.sync.links import Links
@@ -214,7 +214,7 @@ class Host:
         self._is_serving.set_result(None)
 
     def _record_failure(self, task: asyncio.Task[None]) -> None:
-        error = None if task.cancelled() else task.exception()
+        error = failure_of(task)
         if error is not None and not self.failure.done():
             self.failure.set_result(error)
 

@@ -1,4 +1,4 @@
-"""Cancels tasks reliably."""
+"""Runs the controller's essential tasks, and cancels tasks reliably."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, NoReturn
 
 #: Seconds before a task is cancelled again. A cancellation can be lost if what the task waits for completes at the same
 #: moment (`asyncio.wait_for` before Python 3.12), so one `cancel()` is not enough.
@@ -34,6 +34,36 @@ async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.shield(task)
     task.result()
+
+
+async def run_until_failure(*loops: Coroutine[Any, Any, None]) -> NoReturn:
+    """Runs coroutines that must never end. When one does, stops the others and raises its error, or `RuntimeError`.
+
+    Unlike `asyncio.TaskGroup`, this does not wrap the error, and it repeats a cancellation that was lost.
+    """
+    tasks = [asyncio.create_task(loop, name=loop.__qualname__) for loop in loops]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        ended = next(task for task in tasks if task.done())
+        raise failure_of(ended) or RuntimeError(f"{ended.get_name()} exited unexpectedly")
+    finally:
+        await run_uninterrupted(cancel_and_wait(*tasks))
+
+
+def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
+    """Returns the error of a finished task, or None if the task returned or was cancelled on purpose.
+
+    A task also ends as cancelled if something that it awaits is cancelled, such as a call on a closed gRPC channel.
+    That is a failure.
+    """
+    try:
+        return task.exception()
+    except asyncio.CancelledError as cancellation:
+        if task.cancelling():
+            return None
+        error = RuntimeError(f"{task.get_name()} was cancelled unexpectedly")
+        error.__cause__ = cancellation
+        return error
 
 
 async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:

@@ -14,11 +14,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -38,6 +37,7 @@ from federation.state.data_policy import BLOBS, restricting_domain
 from federation.state.scan import Scan
 from federation.sync.child_limits import Limited
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.tasks import restart_on_failure, spawn
 from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
@@ -89,12 +89,12 @@ class BlobExchange:
         self._note_refusal = note_refusal
         self._requests: dict[SessionDriver, _Requests] = {}
         self._waiters: dict[Owned, set[SessionDriver]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
 
     def live(self, driver: SessionDriver) -> None:
         """Starts the exchange on a session. Requests the missing chunks of events that were received earlier."""
         self._requests[driver] = _Requests()
-        self._spawn(self._compare(driver))
+        # A failing blob disk must not end the session, which carries all other data too.
+        driver.start_task(restart_on_failure(lambda: self._compare(driver)))
 
     def ended(self, driver: SessionDriver) -> None:
         """Ends the exchange on a session. Chunks that are still missing are requested in the next one."""
@@ -117,18 +117,19 @@ class BlobExchange:
         for (stream, sequence), chunks in named.items():
             driver.session.hold(stream, sequence, chunks)
             requests.expected.update(chunks)
-        self._spawn(self._look_up(driver, requests, [c for each in named.values() for c in each]))
+        arrived = [chunk for each in named.values() for chunk in each]
+        driver.start_task(restart_on_failure(lambda: self._look_up(driver, requests, arrived)))
 
     def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Answers a peer's request for chunks."""
         wanted = [Owned(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
-        self._spawn(self._answer(driver, want.domain, wanted))
+        spawn(self._answer(driver, want.domain, wanted), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk from a peer, or the peer's message that it has lost the chunk."""
         requests = self._requests.get(driver)
         if requests is not None and Owned(chunk.domain, chunk.digest) in requests.in_flight:
-            self._spawn(self._receive_chunk(driver, requests, chunk))
+            spawn(self._receive_chunk(driver, requests, chunk), on_failure=driver.abort)
 
     async def _compare(self, driver: SessionDriver) -> None:
         state, requests = self._replica.state, self._requests[driver]
@@ -183,7 +184,7 @@ class BlobExchange:
             return
         if driver in self._requests and driver.is_child and self._has_used_limit(driver):
             requests.waits = True
-            self._spawn(self._request_later(driver, requests))
+            spawn(self._request_later(driver, requests), on_failure=driver.abort)
             return
         batch = list(islice(requests.queued, MAX_IN_FLIGHT - len(requests.in_flight)))
         for owned in batch:
@@ -310,7 +311,7 @@ class BlobExchange:
         owned = Owned(chunk.domain, chunk.digest)
         for waiting in self._waiters.pop(owned, ()):
             if restricted_by := self._restricting_domain(waiting, chunk.domain):
-                self._spawn(self._refuse(waiting, [owned], restricted_by))
+                spawn(self._refuse(waiting, [owned], restricted_by), on_failure=waiting.abort)
             else:
                 waiting.send(sync_pb2.Frame(chunk=chunk))
 
@@ -322,11 +323,6 @@ class BlobExchange:
             driver.session.peer for driver, requests in self._requests.items() if requests.compared
         }
         return not compared.issuperset(children_of(self._replica.config, self._replica.state))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Owned]]:

@@ -31,6 +31,7 @@ from federation.sync.session import Session
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
 from souverix.dial import dialer as dial
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.tasks import spawn
 from souverix.transport.path import MAX_WINDOW_BYTES
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
@@ -157,7 +158,7 @@ class Dialer:
         self._renewed.clear()
         driver = self._driver(journal, strategy)
         return _Attempt(
-            driver, asyncio.create_task(self._run_session(driver, strategy, credentials))
+            driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None)
         )
 
     async def _switch_certificate(
@@ -239,7 +240,7 @@ class Dialer:
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(
                     metadata=tuple(proofs)
                 )
-                sender = asyncio.create_task(_send_frames(call, driver))
+                sender = spawn(_send_frames(call, driver), on_failure=driver.abort)
                 try:
                     with self._replica.changes.listen(end_when_changed):
                         close = await driver.run(_frames(call, hints))

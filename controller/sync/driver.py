@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -50,6 +49,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.tasks import spawn
 from souverix.transport.path import MAX_SILENCE_S
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
@@ -147,8 +147,8 @@ class SessionDriver:
         """Runs the session until either side ends it."""
         with self._replica.changes.listen(self._on_applied):
             self._execute(self.session.opened(monotonic_ms(), self._clock()))
-            receiving = self._spawn(self._receive(incoming))
-            self._spawn(self._tick())
+            receiving = self.start_task(self._receive(incoming))
+            self.start_task(self._tick())
             try:
                 await self._ended.wait()
                 # Cancelling a read cancels the whole call, and with it the frames that were written last.
@@ -251,17 +251,17 @@ class SessionDriver:
             if isinstance(effect, Send):
                 self._put(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, LogReading):
-                self._spawn(self._read(effect))
+                self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
-                self._spawn(self._ingest(effect))
+                self.start_task(self._ingest(effect))
             elif isinstance(effect, Acknowledged):
                 self._links.acknowledged(self, effect.domain, effect.positions)
                 self._announce_in_sync()
             elif isinstance(effect, Compare):
-                self._spawn(self._compare(effect))
+                self.start_task(self._compare(effect))
             elif isinstance(effect, Deliver):
                 if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
-                    self._spawn(self._on_compare_frame(effect.frame))
+                    self.start_task(self._on_compare_frame(effect.frame))
                 elif effect.frame.HasField("flush"):
                     self.flush()
                 elif effect.frame.HasField("replicas"):
@@ -453,19 +453,16 @@ class SessionDriver:
         now_ms = self._replica.steady_clock.shown_ms() if self.is_child else wall_ms()
         return self._journal.clock.read(now_ms)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs `work` until the session ends. If `work` fails, the session ends."""
+        task = spawn(work, on_failure=self.abort)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._tasks.discard)
         return task
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        with contextlib.suppress(asyncio.CancelledError):
-            error = task.exception()
-            if error is not None:
-                _log.error("sync session failed", exc_info=error)
-                self._fail(f"the session failed: {type(error).__name__}")
+    def abort(self, error: Exception) -> None:
+        """Ends the session because one of its tasks raised `error`. The next session repeats the unfinished work."""
+        self._fail(f"the session failed: {type(error).__name__}")
 
 
 def monotonic_ms() -> int:

@@ -6,9 +6,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
@@ -36,6 +35,7 @@ from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.tasks import spawn
 from souverix.v1.replica_pb2 import ReplicaAddresses
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
@@ -90,7 +90,6 @@ class Links:
         self.schedules = Schedules()
         self._advertised: ReplicaAddresses | None = None
         self._paths: dict[str, PeerPath] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
         #: Takes a peer's request for a tunnel. The feature sets this function.
@@ -212,7 +211,7 @@ class Links:
         """Records an acknowledgement from the parent, and passes it on to the children."""
         if driver is not self.parent:
             return
-        self._spawn(self._propagate_acknowledgement(domain, positions))
+        spawn(self._propagate_acknowledgement(domain, positions), on_failure=None)
 
     async def _propagate_acknowledgement(
         self, domain: str, positions: Mapping[StreamId, int]
@@ -227,7 +226,7 @@ class Links:
         kind = frame.WhichOneof("kind")
         exchange = self.sboms if frame.want_chunks.sbom or frame.chunk.sbom else self._blob_exchange
         if kind == "forward":
-            self._spawn(self._forwards.serve(driver, frame.forward))
+            spawn(self._forwards.serve(driver, frame.forward), on_failure=driver.abort)
         elif kind == "forward_reply":
             self._forwards.answered(driver, frame.forward_reply)
         elif kind == "want_chunks":
@@ -462,11 +461,6 @@ class Links:
             return not is_below
         served = table.domain_served_by(peer)
         return is_below and served is not None and table.is_within(domain, served)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def _in_wall_time(wait: Wait) -> Wait:

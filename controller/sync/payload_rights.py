@@ -10,6 +10,7 @@ from controller.replica.owners import Owned, Owners
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
+from souverix.tasks import spawn
 from souverix.v1 import payload_pb2
 
 #: Asks the parent for the owners of a payload. Raises `PayloadError`.
@@ -72,7 +73,7 @@ class PayloadRights:
         if query is None:
             if len(self._queries) >= MAX_QUERIES:
                 return f"the parent is asked about {MAX_QUERIES} payloads, as many as possible"
-            query = asyncio.create_task(self._ask(self._ask_parent, digest))
+            query = spawn(self._ask(self._ask_parent, digest), on_failure=None)
             self._queries[digest] = query
         return await asyncio.shield(query)
 

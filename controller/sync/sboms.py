@@ -34,6 +34,7 @@ from federation.sync.child_limits import Limited
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
+from souverix.tasks import spawn
 
 _log = logging.getLogger(__name__)
 
@@ -150,7 +151,7 @@ class SbomExchange:
         """Answers a peer's request. One that comes before the last was answered is ignored."""
         peer = self._peers.get(driver)
         if peer is not None and (peer.answering is None or peer.answering.done()):
-            peer.answering = asyncio.create_task(self._answer(driver, want))
+            peer.answering = spawn(self._answer(driver, want), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Takes a chunk that was requested, or the message that the peer has none."""
@@ -193,7 +194,7 @@ class SbomExchange:
         peer = self._peers[driver]
         if peer.fetching is None and self._next_due(driver, sboms) is not None:
             driver.set_fetching(True)
-            peer.fetching = asyncio.create_task(self._fetch_all(driver, peer))
+            peer.fetching = spawn(self._fetch_all(driver, peer), on_failure=driver.abort)
 
     async def _fetch_all(self, driver: SessionDriver, peer: _Peer) -> None:
         try:

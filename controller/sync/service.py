@@ -22,6 +22,7 @@ from controller.sync.links import Links
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole, Settings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.tasks import spawn
 from souverix.trust.identity import Kind
 
 #: Maximum number of children that send a backlog at once, because verifying one fills a CPU. Others are told when to
@@ -128,7 +129,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self._drivers.add(driver)
         self._links.opened(driver, PeerRole.CHILD)
         frames = (request.frame async for request in request_iterator)
-        running = asyncio.create_task(self._run(driver, frames, replay_limit))
+        running = spawn(self._run(driver, frames, replay_limit), on_failure=driver.abort)
         loop, call = asyncio.get_running_loop(), asyncio.current_task()
 
         def on_call_done(_: Any) -> None:

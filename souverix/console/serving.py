@@ -20,6 +20,7 @@ from souverix.console.sessions import Sessions
 from souverix.console.settings import ConsoleSettings, TlsSection
 from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
 from souverix.dial.proxies import httpx_options
+from souverix.tasks import restart_on_failure, spawn
 
 #: Requests that still run are cut after this time when the program ends.
 GRACE_S = 1
@@ -81,7 +82,7 @@ class SharedConsole:
                 timeout_graceful_shutdown=GRACE_S,
                 ssl_context_factory=None if tls is None else lambda *_: tls,
             )
-            renewal = asyncio.create_task(self._reload_certificate())
+            renewal = spawn(restart_on_failure(self._reload_certificate), on_failure=None)
             try:
                 await uvicorn.Server(config).serve()
             finally:

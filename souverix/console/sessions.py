@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.oidc import Provider, SignInFailed, Tokens
+from souverix.tasks import spawn
 
 #: Sessions at once. Above it, the oldest one ends. 100 people need about 12 MiB.
 MAX_SESSIONS = 1000
@@ -84,7 +85,7 @@ class Sessions:
         is_due = session.tokens.refresh_token and session.renew_s <= time.time()
         if self._provider and is_due and (session.renewal is None or session.renewal.done()):
             # A task of its own: the new token must not be lost if the browser leaves the page meanwhile.
-            session.renewal = asyncio.create_task(self._renew(self._provider, session))
+            session.renewal = spawn(self._renew(self._provider, session), on_failure=None)
         if session.renewal is not None and session.tokens.expires_s <= time.time():
             await asyncio.shield(session.renewal)
         return session.console if session.tokens.expires_s > time.time() else None

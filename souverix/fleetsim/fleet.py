@@ -29,6 +29,7 @@ from souverix.node.logs import EventLog
 from souverix.node.process import stop_on_signals
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, StateDir, in_memory
+from souverix.tasks import spawn
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
@@ -183,8 +184,8 @@ class Fleet:
     async def _live(self, stop: asyncio.Event) -> None:
         spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
         chance = SystemRandom().random
-        printer = asyncio.create_task(self._print_progress(stop))
-        following = asyncio.create_task(self._follow(stop))
+        printer = spawn(self._print_progress(stop), on_failure=None)
+        following = spawn(self._follow(stop), on_failure=None)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes.values():

@@ -29,6 +29,8 @@ class EventLines(logging.Formatter):
         fields = dict(getattr(record, "fields", {}))
         fields |= {key: value for key, value in vars(record).items() if key not in _NO_FIELDS}
         fields |= log_fields()
+        if record.exc_info:
+            fields["exception"] = self.formatException(record.exc_info)
         parts = [time.replace("+00:00", "Z"), record.levelname.lower(), record.getMessage()]
         parts += [f"{key}={_value(value)}" for key, value in fields.items()]
         return " ".join(parts)

@@ -34,6 +34,7 @@ from souverix.payloads.files import (
     Pieces,
     on_disk,
 )
+from souverix.tasks import spawn
 from souverix.v1 import payload_pb2
 
 #: Payloads that may arrive at once. More would only share the same link.
@@ -314,7 +315,7 @@ class Payloads:
         if digest not in self._transfers:
             transfer = self._transfers[digest] = _Transfer()
             work = self._run_transfer(digest, transfer, source or self._source, CACHED)
-            self._fetches[digest] = asyncio.create_task(work)
+            self._fetches[digest] = spawn(work, on_failure=None)
         return self._transfers[digest]
 
     async def _run_transfer(

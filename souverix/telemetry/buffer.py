@@ -150,6 +150,9 @@ class Buffer:
         except (RequestRejected, OSError, zlib.error) as error:
             _log.warning("dropped telemetry", extra={"signal": self._signal, "cause": str(error)})
             return "" if isinstance(error, RequestRejected) else None
+        except Exception as error:  # noqa: BLE001 the thread must survive any failure
+            _log.exception("telemetry export failed; retrying", extra={"signal": self._signal})
+            return repr(error)
         return ""
 
     def _note(self, failure: str) -> None:

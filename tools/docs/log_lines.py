@@ -19,7 +19,13 @@ All programs log to standard error. This page lists each message with its level 
 #: Title of a section -> folders of the code, and the format of its lines.
 PROGRAMS = {
     "Controller": (
-        ("controller", "souverix/payloads", "souverix/telemetry", "souverix/tunnels"),
+        (
+            "controller",
+            "souverix/payloads",
+            "souverix/tasks.py",
+            "souverix/telemetry",
+            "souverix/tunnels",
+        ),
         "Each line is a JSON object with `time`, `level`, `logger`, `message` and the fields.",
     ),
     "Agent and relay": (

@@ -31,6 +31,7 @@ from controller.eventlog.etcd.errors import (
 )
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
+from souverix.tasks import spawn
 
 CONNECT_TIMEOUT_S = 1.0
 """Time limit for one member to prove that it is alive. A dead or hung member must not use up the lease (commonly 5 s)
@@ -295,7 +296,7 @@ class Connection:
 
     def _close_later(self, member: Member) -> None:
         # Closing at once would cancel calls in flight, and with them the tasks that wait for them.
-        task = asyncio.ensure_future(member.channel.close(CHANNEL_GRACE_S))
+        task = spawn(member.channel.close(CHANNEL_GRACE_S), on_failure=None)
         self._closing_channels.add(task)
         task.add_done_callback(self._closing_channels.discard)
 

@@ -26,6 +26,7 @@ from controller.eventlog.etcd.errors import (
     translate,
 )
 from souverix.etcdrpc import etcdrpc_pb2 as pb
+from souverix.tasks import spawn
 
 PINGS_PER_TTL = 3
 """Pings per time to live: two may fail before the lease is in danger."""
@@ -66,9 +67,7 @@ class Lease:
 
     def keep_alive(self) -> None:
         """Start to renew the lease, until it is lost or released."""
-        self._keep_alive_task = asyncio.create_task(
-            self._keep_alive_loop(), name=f"etcd lease {self.lease_id:x}"
-        )
+        self._keep_alive_task = spawn(self._keep_alive_loop(), on_failure=None)
 
     async def lost(self) -> None:
         """Wait until the lease is no longer valid."""
@@ -129,8 +128,9 @@ class Lease:
 
     def _on_renewal_done(self, renewal: asyncio.Task[None]) -> None:
         self._in_flight.discard(renewal)
-        if not renewal.cancelled() and isinstance(error := renewal.exception(), EtcdError):
-            _log.debug("keep-alive of lease %x failed: %s", self.lease_id, error)
+        if not renewal.cancelled() and (error := renewal.exception()) is not None:
+            level = logging.DEBUG if isinstance(error, EtcdError) else logging.ERROR
+            _log.log(level, "keep-alive of lease %x failed: %r", self.lease_id, error)
 
     async def _renew(self, member: Member) -> None:
         metadata = self._connection.metadata

@@ -25,7 +25,7 @@ from controller.sync.payloads import tls_to_parent
 from souverix.agent.v1 import nodelink_pb2
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.internal.v1 import sync_pb2
-from souverix.tasks import first_done
+from souverix.tasks import first_done, spawn
 from souverix.trust.principals import is_principal
 from souverix.tunnels.attaching import Attacher
 from souverix.tunnels.frames import Stream, TunnelError
@@ -255,7 +255,7 @@ class Tunnels(Part):
         to.link.send(nodelink_pb2.ConnectResponse(tunnel=onward))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+        task = spawn(work, on_failure=None)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -28,6 +28,7 @@ from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.tasks import spawn
 from souverix.transport.flow import resumption_of
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
@@ -94,7 +95,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             ).goodbye
             yield Response(goodbye=body)
             return
-        reader = asyncio.create_task(self._read(stream, journal, request_iterator))
+        reader = spawn(self._read(stream, journal, request_iterator), on_failure=None)
         _log.info("relay linked", extra={"relay": stream.relay})
         try:
             async for message in stream.frames():

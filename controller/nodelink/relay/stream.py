@@ -18,6 +18,7 @@ from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
 from controller.nodelink.session.agent_session import AgentSession
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.tasks import spawn
 from souverix.transport.fair_queue import FairQueue
 from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import MAX_SILENCE_S, PathEstimate
@@ -215,7 +216,7 @@ class RelayStream:
             )
         stream = self._streams[index] = _NodeStream()
         self._heartbeats.greeted(index)
-        stream.task = asyncio.create_task(self._serve(index, stream))
+        stream.task = spawn(self._serve(index, stream), on_failure=None)
         return stream
 
     def _closed_by_relay(self, index: int) -> None:

@@ -44,6 +44,7 @@ from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
+from souverix.tasks import spawn
 from souverix.transport.flow import resumption_of
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
@@ -148,7 +149,7 @@ class AgentSession:
             yield frame
             return
         self._opened(reconnect.link)
-        self._reader = asyncio.create_task(self._serve(reconnect))
+        self._reader = spawn(self._serve(reconnect), on_failure=None)
         try:
             async for frame in reconnect.link.frames():
                 yield frame if self._sealer is None else self._sealer.seal(frame)

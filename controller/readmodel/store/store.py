@@ -40,6 +40,7 @@ from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
 from federation.storage.restoring import restore
 from federation.storage.stored_writes import unpack_aspects, unpack_history
+from souverix.tasks import spawn
 
 _log = logging.getLogger(__name__)
 
@@ -195,7 +196,7 @@ class Store:
                 "seconds": round(time.monotonic() - began_s, 3),
             },
         )
-        self._task = asyncio.create_task(self._run(), name="store")
+        self._task = spawn(self._run(), on_failure=self._fail_writer)
         return position
 
     async def close(self) -> None:
@@ -358,8 +359,7 @@ class Store:
                 self._write_finished.set()
                 await asyncio.sleep(RETRY_S)
             except (sqlite3.Error, ValueError, CorruptStore) as error:
-                self._damaged(error)
-                self._write_finished.set()
+                self._fail_writer(error)
                 return False
         self._disk_refuses_writes = False
         self._written_offset = batch.position.next_offset
@@ -416,6 +416,11 @@ class Store:
             self._failure = StoreDamaged(self._file.path, error)
             self._file.distrust()
         return self._failure
+
+    def _fail_writer(self, error: Exception) -> None:
+        """Makes the next commit, or a replay that waits for the writer, end the replica."""
+        self._damaged(error)
+        self._write_finished.set()
 
     def _raise_failure(self) -> None:
         if self._failure is not None:

@@ -16,7 +16,7 @@ from souverix.client import AsyncClient, BadInput, ClientError
 from souverix.console.forms.action import denial_reason
 from souverix.console.view import View
 from souverix.formatting import format_size
-from souverix.tasks import first_done
+from souverix.tasks import first_done, spawn
 from souverix.tunnels.endpoint import Endpoint, Local
 from souverix.tunnels.frames import TunnelError
 from souverix.v1 import node_pb2
@@ -92,7 +92,7 @@ class FollowedLog:
         self._shown, self._answered = asyncio.Event(), asyncio.Event()
         query = LogQuery(component=name, follow=True, tail_lines=TAIL_LINES)
         self.tunnel = _Tunnel(client, ReadLogsRequest(node=node, logs=query))
-        self.task = asyncio.create_task(first_done(self._read(), self._until_idle()))
+        self.task = spawn(first_done(self._read(), self._until_idle()), on_failure=None)
 
     async def text(self) -> str:
         """Returns the last lines, with control characters escaped, and keeps the log open."""

@@ -26,6 +26,7 @@ from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
+from souverix.tasks import restart_on_failure, spawn
 from souverix.tpm.errors import TpmError
 from souverix.transport.flow import SLACK_BYTES
 from souverix.trust.channels import ClientTls
@@ -93,10 +94,14 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
 
         async def cancel_on_renewal() -> None:
             if certificate and tls:
-                await certificate.renewed(tls, (await call.opened()).route)
+                try:
+                    connection = await call.opened()
+                except Exception:  # noqa: BLE001 the stream's reader gets the same error
+                    return
+                await certificate.renewed(tls, connection.route)
                 call.cancel()
 
-        renewal_watch = asyncio.create_task(cancel_on_renewal())
+        renewal_watch = spawn(restart_on_failure(cancel_on_renewal), on_failure=None)
         try:
             yield call
         finally:
@@ -162,7 +167,7 @@ class Connection:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Dial again and again until `stop` is set; then say goodbye."""
-        stopper = asyncio.create_task(self._stop_when(stop))
+        stopper = spawn(restart_on_failure(lambda: self._stop_when(stop)), on_failure=None)
         try:
             while self.link.state is not LinkState.STOPPED:
                 for effect in self.link.tick(self._now_s()):
@@ -182,7 +187,7 @@ class Connection:
     async def _stream(self) -> None:
         async with self.dial() as call:
             reader = asyncio.create_task(self._read(call))
-            writer = asyncio.create_task(self._write(call))
+            writer = spawn(self._write(call), on_failure=lambda _: watcher.cancel())
             watcher = asyncio.create_task(self._watch())
             try:
                 await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)

@@ -25,7 +25,7 @@ from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, refusal_text
 from souverix.node.errors import AddressUnavailable
 from souverix.node.logs import EventLog
 from souverix.settings.addresses import NOT_BOUND
-from souverix.tasks import first_done
+from souverix.tasks import first_done, spawn
 from souverix.trust.channels import ClientTls
 
 MAX_CARRIED = 8
@@ -122,7 +122,7 @@ class EnrollmentTunnel:
             del self._open[oldest]
             oldest.cancel()
         host = (writer.get_extra_info("peername") or ("",))[0]
-        task = asyncio.create_task(self._serve(host, reader, writer))
+        task = spawn(self._serve(host, reader, writer), on_failure=None)
         self._open[task] = False
         task.add_done_callback(lambda _: self._open.pop(task, None))
         task.add_done_callback(lambda _: writer.close())

@@ -46,6 +46,7 @@ from souverix.node.version import AGENT_VERSION
 from souverix.payloads.link_limits import NO_LIMITS
 from souverix.settings.addresses import NOT_BOUND
 from souverix.settings.open_files import allow_connections
+from souverix.tasks import first_done
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.identity import Kind
@@ -139,7 +140,6 @@ async def _run_parts(
     tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
     await server.start()
     log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
-    writing = asyncio.create_task(relay.run())
     try:
         async with (
             _tunnel(settings, book, certificate),
@@ -148,6 +148,7 @@ async def _run_parts(
             ),
             asyncio.TaskGroup() as tasks,
         ):
+            tasks.create_task(first_done(relay.run(), stop.wait()))
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
@@ -158,7 +159,6 @@ async def _run_parts(
                 )
                 tasks.create_task(renewer.run(stop))
     finally:
-        writing.cancel()
         await payloads.stop()
         await server.stop(STOP_GRACE_S)
         relay.write()

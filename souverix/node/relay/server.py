@@ -33,7 +33,7 @@ from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unsealed
 from souverix.node.relay.store import RelayStore, StoredBatch, StoredWelcome
 from souverix.node.relay.upstream import Upstream
-from souverix.tasks import first_done
+from souverix.tasks import first_done, spawn
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 UNAVAILABLE_RETRY_S = 1.0
@@ -146,7 +146,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except RelaySessionFull as full:
             yield _goodbye(str(full))
             return
-        reader = asyncio.create_task(self._forward(session, index, stream, requests))
+        reader = spawn(
+            self._forward(session, index, stream, requests), on_failure=lambda _: stream.ended()
+        )
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
             async for frame in stream.frames():
@@ -267,7 +269,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return
         self._blocked = {node: asyncio.Event() for node, _ in waiting}
         self._queued, self._overtaken = set(waiting), set()
-        self._forwarding = asyncio.create_task(self._forward_stored_batches(waiting))
+        self._forwarding = spawn(self._forward_stored_batches(waiting), on_failure=None)
         self._controller_back.set()
         self._controller_back = asyncio.Event()
 

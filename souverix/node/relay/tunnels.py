@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
@@ -13,6 +12,7 @@ from grpc import StatusCode
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.uplink import Uplink
 from souverix.node.tunnels.serving import MAX_ATTACHED
+from souverix.tasks import spawn
 from souverix.tunnels.frames import TunnelError
 from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, first_of
 from souverix.v1 import tunnel_pb2, tunnel_pb2_grpc
@@ -36,8 +36,8 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
             await context.abort(error.code, str(error))
         node = first.node
         below = ServedStream(requests, f"relay {self._relay} has lost the connection of {node}")
-        task = asyncio.create_task(
-            self._uplink.attach(node, first.id, partial(Hop().run, below=below))
+        task = spawn(
+            self._uplink.attach(node, first.id, partial(Hop().run, below=below)), on_failure=None
         )
         self._open[node] += 1
         task.add_done_callback(lambda _: self._ended(node, below))

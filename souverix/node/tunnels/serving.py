@@ -15,6 +15,7 @@ from grpc import StatusCode
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.tasks import spawn
 from souverix.tunnels.attaching import Work
 from souverix.tunnels.endpoint import Endpoint, local_socket
 from souverix.tunnels.frames import Stream, TunnelError
@@ -47,7 +48,7 @@ class NodeTunnels:
             self._tasks[request.id].cancel()
         elif request.WhichOneof("target") and len(self._tasks) < MAX_ATTACHED:
             work = partial(self._serve, request, len(self._tasks) < MAX_TUNNELS)
-            task = asyncio.create_task(self._attach(self._settings.node, request.id, work))
+            task = spawn(self._attach(self._settings.node, request.id, work), on_failure=None)
             self._tasks[request.id] = task
             task.add_done_callback(lambda _: self._tasks.pop(request.id))
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
 
+from souverix.node.logs import EventLog
 from souverix.node.updates.file_list import FileChecker, FileList
 from souverix.node.updates.records import Measured
 from souverix.trust.canonical_json import canonical_object
@@ -55,6 +56,9 @@ MAX_STORED_OUTPUT_BYTES = 16 * 1024 * 1024
 
 OUTPUT_POLL_S = 1.0
 """Pause between two checks of the size of the output."""
+
+OUTPUT_RETRY_S = 30.0
+"""Delay after the output could not be truncated."""
 
 MAX_REASON = 500
 """Longest reason, in characters."""
@@ -184,7 +188,11 @@ def _has_writer(descriptor: int) -> bool:
 
 def _keep_trimming(descriptor: int) -> None:
     while _has_writer(descriptor):
-        _trim(descriptor)
+        try:
+            _trim(descriptor)
+        except OSError as error:
+            EventLog().error("output_truncation_failed", cause=error)
+            time.sleep(OUTPUT_RETRY_S)
         time.sleep(OUTPUT_POLL_S)
     os.close(descriptor)
 

@@ -18,6 +18,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 from souverix.node.errors import EventNotAccepted, EventRefused, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.work.local_events import ERROR, INFO, WARNING, LocalEvents
+from souverix.tasks import spawn
 from souverix.v1 import observation_pb2
 
 DEFAULT_SOCKET = "/run/souverix-node/events.sock"
@@ -54,7 +55,7 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
             writer.write(b"error: too many programs are connected; try again later\n")
             writer.close()
             return
-        task = asyncio.create_task(_serve_connection(reader, writer, events))
+        task = spawn(_serve_connection(reader, writer, events), on_failure=None)
         open_connections.add(task)
         task.add_done_callback(open_connections.discard)
         task.add_done_callback(lambda _: writer.close())

@@ -36,6 +36,7 @@ from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.settings.declaration import from_table
+from souverix.tasks import first_done
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem
@@ -147,15 +148,7 @@ async def wipe(settings: Settings, stop: asyncio.Event) -> None:
             f"{state_dir} is of a node that was to wipe itself. To use the machine again, delete the directory, and "
             "enroll the machine with a new token"
         )
-    work = asyncio.create_task(_wipe(settings, state_dir, order))
-    stopped = asyncio.create_task(stop.wait())
-    await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
-    stopped.cancel()
-    if work.done():
-        work.result()
-    else:
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
+    await first_done(_wipe(settings, state_dir, order), stop.wait())
 
 
 def _is_enrolled_again(order: Order) -> bool:

@@ -151,6 +151,21 @@ async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) ->
         await live(laid_out, failing)
 
 
+@pytest.mark.parametrize("task", ["persist_witness", "LiveColumns.run", "LogFreshness.run"])
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")],
+)
+async def test_the_failure_of_an_essential_task_stops_the_controller(
+    laid_out: LocalFederation, task: str, error: BaseException, message: str
+) -> None:
+    with (
+        patch(f"controller.replica.replica.{task}", side_effect=error),
+        pytest.raises(RuntimeError, match=message),
+    ):
+        await live(laid_out)
+
+
 # Memory.
 
 

@@ -5,6 +5,7 @@ acknowledgement that waits for them.
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -31,6 +32,22 @@ async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
     for data in (b"one", b"two"):
         assert await store_of(pair["global"]).get(sha256_digest(data)) == data
+
+
+async def test_a_failed_chunk_lookup_is_retried_in_the_same_session(pair: Tree) -> None:
+    session = pair["zone"].links.parent
+    with patch.object(BlobStore, "missing_for_owners", side_effect=OSError("I/O error")) as lookup:
+        stream = await observe(pair["zone"], "n1", b"one")
+        await until(lambda: lookup.called, "the lookup")
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+    assert pair["zone"].links.parent is session
+
+
+async def test_a_failed_chunk_transfer_is_repeated_in_a_new_session(pair: Tree) -> None:
+    with patch.object(BlobStore, "get_owned", side_effect=RuntimeError("broken")) as read:
+        stream = await observe(pair["zone"], "n1", b"one")
+        await until(lambda: read.called, "the request for the chunk")
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
 
 
 async def test_more_chunks_than_may_be_under_way_all_come(
