@@ -31,6 +31,9 @@ OPEN_SERVICES: Final = (
     "/grpc.reflection.v1alpha.ServerReflection/",
 )
 
+#: The only method whose callers need no known CA. Its request carries its own proof, and gives the caller nothing.
+PRESENT_GRANT: Final = "/souverix.internal.v1.SyncService/PresentGrant"
+
 
 class Rule(NamedTuple):
     """Who may call a method."""

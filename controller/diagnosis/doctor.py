@@ -164,6 +164,10 @@ def _test_parent(
         addresses=tuple(addresses),
         tls=loaded.tls(levels_up=1),
         renewal=_RENEWAL,
+        unknown_ca=(
+            f"keep this host's data and certificates. If {parent.controller} was restored from a backup, "
+            "`souverixctl get attention --kind child-unknown` there shows how to admit this controller again"
+        ),
         check_role=partial(link_role, cure=cure),
     )
     findings = [*walk(destination, service.environment, timeout_s), _link_finding(link)]

@@ -5,14 +5,13 @@ Every status carries `ErrorInfo` with reason, domain and metadata. Retryable one
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
 import grpc
 from google.protobuf import any_pb2
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
@@ -106,16 +105,6 @@ def status_of(error: BaseException) -> status_pb2.Status:
         return _status(Code.UNAVAILABLE, "LOG_UNAVAILABLE", message, {}, DEFAULT_RETRY_MS)
     message = f"the controller failed on this request ({type(error).__name__}); its log says more"
     return _status(Code.INTERNAL, "INTERNAL", message, {})
-
-
-def reason_of(error: grpc.aio.AioRpcError) -> str:
-    """Returns the reason with which another controller has ended a call; empty if it gave none."""
-    details: Any = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
-    info = error_details_pb2.ErrorInfo()
-    with contextlib.suppress(DecodeError):
-        for each in status_pb2.Status.FromString(details).details:
-            each.Unpack(info)
-    return str(info.reason)
 
 
 async def abort(context: grpc.aio.ServicerContext[Any, Any], error: BaseException) -> None:

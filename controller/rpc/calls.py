@@ -25,7 +25,7 @@ from controller.auth.client_identity import (
     set_current_identity,
 )
 from controller.auth.identities import VerifiedIdentity
-from controller.auth.methods import OPEN_SERVICES, READ_METHODS
+from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS
 from controller.auth.scope import updated
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, status_of
@@ -373,6 +373,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             CALLS.count += 1
             with serving():
                 try:
+                    if method == PRESENT_GRANT:
+                        _check_parsed(request)
+                        return await inner(request, context)
                     identity = self._authenticate(context)
                     _check_parsed(request)
                     permission = PermissionCheck(self._authorizer, method, request, context)

@@ -15,21 +15,24 @@ import grpc
 
 from controller.auth.key_proofs import proofs_of
 from controller.config.sections import ParentSection
-from controller.errors.status import reason_of
-from controller.fleet.attention.signals import RetirementNotice
+from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
+from controller.sync.log_search import search_log
+from controller.sync.pending_grants import admit_command
 from controller.sync.strategy import Strategy, strategy_of
 from federation.state.names import is_declined
 from federation.state.state import Applied
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
+from federation.sync.grants import read_grant
 from federation.sync.session import Session
 from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
 from souverix.dial import dialer as dial
+from souverix.dial.status import reason_of
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
 from souverix.transport.path import MAX_WINDOW_BYTES
@@ -52,6 +55,17 @@ MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Pause in seconds before the next try to open a session with a renewed certificate.
 CHANGE_OVER_RETRY_S = 15.0
+
+#: Timeout for presenting the grant, in seconds. The largest one takes about a minute at 9.6 kbit/s.
+PRESENT_GRANT_TIMEOUT_S = 90.0
+
+#: With TLS, the parent rejects the certificate before there is a session that could say goodbye.
+_GOODBYE_REASONS: dict[str, sync_pb2.GoodbyeReason] = {
+    Reason.DOMAIN_RETIRED: sync_pb2.GOODBYE_REASON_RETIRED,
+    Reason.UNKNOWN_ISSUER: sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
+}
+
+_BY_PEER = "closed by the peer: "
 
 #: gRPC sends no pings: on a thin link they wait behind data, and their timeout ends a link that lives. The session has
 #: its own heartbeats and its own window.
@@ -76,6 +90,7 @@ class Dialer:
         self._leader_since_s = 0.0
         self._strategy = strategy_of(replica)
         self._notice: RetirementNotice | None = None
+        self._rejection: UnknownToParent | None = None
         links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
         self._renewed = asyncio.Event()
@@ -95,6 +110,11 @@ class Dialer:
             self._notice = None
         return [self._notice] if self._notice is not None else []
 
+    def rejections(self) -> list[UnknownToParent]:
+        """Returns why the parent last rejected this controller as unknown, unless it has recognized it since."""
+        is_linked = self._links.link_up(self._parent.controller)
+        return [] if is_linked or self._rejection is None else [self._rejection]
+
     def _follow_strategy(self, applied: Applied) -> None:
         """Ends a wait that an earlier strategy has planned. The new one may have come in a bundle."""
         if applied.authority_changed and (strategy := strategy_of(self._replica)) != self._strategy:
@@ -105,7 +125,7 @@ class Dialer:
     def _note_retirement(self, message: str) -> None:
         if self._notice is None:
             _log.error("the parent says that this domain is retired", extra={"reason": message})
-        self._notice = RetirementNotice(message.removeprefix("closed by the peer: "))
+        self._notice = RetirementNotice(message.removeprefix(_BY_PEER))
 
     async def _keep_link(self, journal: Journal) -> None:
         attempt = 0
@@ -247,6 +267,15 @@ class Dialer:
                 finally:
                     await cancel_and_wait(sender)
                     call.cancel()
+                if (
+                    close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
+                    and close.message.startswith(_BY_PEER)
+                ):
+                    outcome = await self._present_grant(connection.channel)
+                    close = Close(close.reason, f"{close.message}; {outcome}")
+                    self._rejection = UnknownToParent(outcome)
+                elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
+                    self._rejection = None
             if not driver.live.is_set():
                 self._dialer.refused(connection.route, *hints[:1])
             elif close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
@@ -263,6 +292,28 @@ class Dialer:
             )
         return _SessionEnd(
             close.reason, close.message, close.retry_after_ms, time.monotonic() - began_s
+        )
+
+    async def _present_grant(self, channel: grpc.aio.Channel) -> str:
+        """Presents the grant to a parent that does not know this controller. Returns the outcome, for operators."""
+        own, parent = self._replica.config.controller, self._parent.controller
+        grant = await search_log(self._replica, read_grant(self._replica.state, own.domain, parent))
+        if not grant.runs:
+            return (
+                f"this controller has never synced with {parent}, so it cannot prove its membership; register it "
+                "there, or remove its settings and data and join with a new token"
+            )
+        try:
+            response = await sync_pb2_grpc.SyncServiceStub(channel).PresentGrant(
+                sync_pb2.PresentGrantRequest(grant=grant), timeout=PRESENT_GRANT_TIMEOUT_S
+            )
+        except grpc.aio.AioRpcError as error:
+            return f"failed to present this controller's grant to {parent}: {error.details()}"
+        if response.rejection:
+            return f"{parent} rejected this controller's grant: {response.rejection}"
+        return (
+            f"{parent} lost this controller's grant in a restore. Local writes are kept, and sync after an "
+            f"administrator runs this at {parent}: {admit_command(own.id)}"
         )
 
     def _backlog_events(self) -> int:
@@ -326,8 +377,6 @@ async def _frames(
                 hints.append(response.frame.goodbye.leader_address)
             yield response.frame
     except grpc.aio.AioRpcError as error:
-        if reason_of(error) != Reason.DOMAIN_RETIRED:
+        if (reason := _GOODBYE_REASONS.get(reason_of(error))) is None:
             raise ConnectionError(f"{error.code().name}: {error.details()}") from error
-        # With TLS, the certificate is refused before there is a session that could say goodbye.
-        goodbye = sync_pb2.Goodbye(reason=sync_pb2.GOODBYE_REASON_RETIRED, message=error.details())
-        yield sync_pb2.Frame(goodbye=goodbye)
+        yield sync_pb2.Frame(goodbye=sync_pb2.Goodbye(reason=reason, message=error.details()))

@@ -26,6 +26,7 @@ from controller.sync.feeds import FeedExchange
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from controller.sync.parent_addresses import ParentAddresses
 from controller.sync.peer_view import PeerView
+from controller.sync.pending_grants import PendingGrants
 from controller.sync.sboms import SbomExchange
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
@@ -69,6 +70,7 @@ class Links:
 
     # Set by `attach`.
     budgets: ChildBudgets
+    grants: PendingGrants
     parent_addresses: ParentAddresses
     sboms: SbomExchange
     _replica: Replica
@@ -99,6 +101,7 @@ class Links:
         """Connects the links to their replica. It is a step of its own, because each of the two needs the other."""
         self._replica = replica
         self.budgets = ChildBudgets(replica)
+        self.grants = PendingGrants(replica)
         self.parent_addresses = ParentAddresses(replica)
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)

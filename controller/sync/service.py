@@ -19,6 +19,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.downstream import Downstream
 from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
+from federation.sync.grants import GrantRejected
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole, Settings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
@@ -148,6 +149,18 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 yield sync_pb2.ConnectResponse(frame=frame)
         finally:
             await cancel_and_wait(running)
+
+    async def PresentGrant(  # noqa: N802 the contract's name
+        self, request: sync_pb2.PresentGrantRequest, context: Any
+    ) -> sync_pb2.PresentGrantResponse:
+        """Verifies an unknown child's grant, and keeps it for an administrator. Raises `JournalClosed` on a standby."""
+        self._replica.journal()
+        grants = self._links.grants
+        try:
+            await grants.add(grants.verify(request.grant))
+        except GrantRejected as error:
+            return sync_pb2.PresentGrantResponse(rejection=str(error))
+        return sync_pb2.PresentGrantResponse()
 
     def _possible_peers(self) -> dict[str, str]:
         """Returns the children that may be at the other end: with TLS, the one that the certificate names."""

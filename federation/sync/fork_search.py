@@ -96,7 +96,7 @@ def chain_hash_at(state: State, stream: StreamId, sequence: int) -> Reading[byte
         return None
     if sequence == stream_state.received:
         return stream_state.chain_hash
-    run = yield from _run_with(stream_state.index, stream, sequence)
+    run = yield from run_with(stream_state.index, stream, sequence)
     if run.seal.sequence == sequence:
         return run.seal.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
@@ -147,7 +147,7 @@ def show(state: State, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
     stream, after = stream_from_message(query.after.stream), query.after.sequence
     if after >= state.received(stream):
         return sync_pb2.RunShown()
-    run = yield from _run_with(state.streams[stream].index, stream, after + 1)
+    run = yield from run_with(state.streams[stream].index, stream, after + 1)
     return sync_pb2.RunShown(run=beyond(run, after))
 
 
@@ -167,11 +167,11 @@ def _last_seal(state: State, stream: StreamId) -> Reading[event_pb2.Seal]:
     stream_state = state.streams.get(stream)
     if stream_state is None or not stream_state.received:
         return event_pb2.Seal()
-    run = yield from _run_with(stream_state.index, stream, stream_state.received)
+    run = yield from run_with(stream_state.index, stream, stream_state.received)
     return run.seal
 
 
-def _run_with(index: StreamIndex, stream: StreamId, sequence: int) -> Reading[event_pb2.Run]:
+def run_with(index: StreamIndex, stream: StreamId, sequence: int) -> Reading[event_pb2.Run]:
     """Returns the run that holds an event. If events were removed, it may be in a later commit than the index says."""
     offset = index.offset_holding(sequence)
     while True:
@@ -360,7 +360,7 @@ def _run_end(state: State, stream: StreamId, sequence: int) -> Reading[int]:
     """Returns an event that ended a run here, or the end before it if that run was joined when events were removed."""
     if not sequence:
         return 0
-    run = yield from _run_with(state.streams[stream].index, stream, sequence)
+    run = yield from run_with(state.streams[stream].index, stream, sequence)
     return sequence if run.seal.sequence == sequence else run.first_sequence - 1
 
 

@@ -22,12 +22,13 @@ from souverix.dial.dialer import Dialer, Unreachable, run_blocking
 from souverix.dial.limits import HANDSHAKE_BYTES, transit_s
 from souverix.dial.proxies import ip_of, split
 from souverix.dial.routes import Route
+from souverix.dial.status import reason_of
 from souverix.dial.validity import why_not_valid
 from souverix.formatting import format_duration
 from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import dns_names_of, identity_of, ip_addresses_of, parse_der
 from souverix.trust.channels import ClientTls
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRefused, Reason
 from souverix.v1 import access_pb2, access_pb2_grpc
 
 #: A larger difference between two clocks, in seconds, is a warning. Hosts with NTP differ by much less.
@@ -54,6 +55,8 @@ class Destination:
     tls: ClientTls | None
     #: What a person does if this program's certificate or token is not accepted.
     renewal: str = ""
+    #: What to do instead if the listener does not know the certificate's CA. Empty: the same.
+    unknown_ca: str = ""
     #: Returns what the listener's answer says about the caller's role. Raises `Fault`. None: the listeners are for
     #: enrollment, and know no callers.
     check_role: Callable[[Answer], Finding] | None = None
@@ -208,6 +211,8 @@ class RouteTest:
             return Fault(Step.ROLE, "this is the listener for enrollment", cure)
         if error.code() is grpc.StatusCode.UNAUTHENTICATED:
             cure = f"unless the message says otherwise, {destination.renewal}"
+            if reason_of(error) == Reason.UNKNOWN_ISSUER:
+                cure = destination.unknown_ca or cure
             return Fault(Step.IDENTITY, f"refused: {error.details()}", cure)
         if not isinstance(error, Unreachable) or error.timed_out:
             message = f"it gives no answer: {error.details()}"

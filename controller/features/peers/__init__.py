@@ -12,7 +12,7 @@ from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.reconciler import FederationReconciler
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
-from controller.fleet.attention.signals import RetirementNotice
+from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import Recovery
 from controller.replica.tree_position import PositionRecorder
@@ -20,6 +20,7 @@ from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
 from controller.sync.dialer import Dialer
 from controller.sync.service import SyncService
+from federation.sync.grants import Grant
 from souverix.internal.v1 import sync_pb2_grpc
 from souverix.v1 import controller_pb2, signing_key_pb2
 
@@ -53,7 +54,10 @@ def _install_sync(host: Host) -> None:
         dialer = Dialer(replica, links, host.config.parent)
         host.run_on_leader(dialer, needs_signing_key=False)
         host.signals.provide(RetirementNotice, dialer.notices)
+        host.signals.provide(UnknownToParent, dialer.rejections)
         host.run_on_leader(links.parent_addresses, needs_signing_key=False)
+    host.before_serving(links.grants.load)
+    host.signals.provide(Grant, lambda: links.grants.pending().values())
     sync = SyncService(replica, links)
     host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)
     host.run_on_leader(sync, needs_signing_key=False)

@@ -33,11 +33,15 @@ from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of, resolve_
 from controller.sync.bundle.sboms import SbomChoice, choose_sboms
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
+from controller.sync.pending_grants import admit_command
 from federation.errors import InvalidWrite
 from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
+from federation.sync.grants import GrantRejected
 from federation.sync.link_scope import LinkScope
+from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import AUDITORS
+from souverix.formats.bundle.reader import unverified_grant
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
@@ -198,6 +202,10 @@ class BundleMethods(Part):
                         )
                         yield controller_pb2.ImportBundleResponse(progress=progress)
                     imported = running.result()
+                except BundleRefused as error:
+                    if error.reason is Reason.KEY_UNKNOWN:
+                        await self._check_grant(Path(file.name), error, check_only=check_only)
+                    raise
                 finally:
                     await cancel_and_wait(running)
                     if importer.imported is not None and not check_only:
@@ -205,6 +213,27 @@ class BundleMethods(Part):
             if not check_only:
                 await self._take_feeds(imported.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=imported)
+
+    async def _check_grant(self, path: Path, unknown: BundleRefused, *, check_only: bool) -> None:
+        """Raises a more helpful error than `unknown` if the bundle has a grant, and keeps the grant if it is valid."""
+        with await open_in_thread(path, "rb") as file:
+            signed = await asyncio.to_thread(unverified_grant, file, self._private)
+        if not signed.runs:
+            return
+        try:
+            grant = self._links.grants.verify(signed)
+        except GrantRejected as error:
+            raise BundleRefused(unknown.reason, f"{unknown}; {error}") from error
+        if not check_only:
+            await self._links.grants.add(grant)
+        first_step = "import the bundle to record the grant, " if check_only else ""
+        raise ServiceError(
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "BUNDLE_EXPORTER_NOT_ADMITTED",
+            f"{grant.controller} has a valid grant that this controller lost in a restore. Nothing was imported. "
+            f"Unless it was retired or revoked since, {first_step}run `{admit_command(grant.controller)}`, and "
+            "import a bundle that it exported with --full",
+        )
 
     async def _take_feeds(self, exporter: str, packs: Iterable[str]) -> None:
         """Hands on what a bundle has brought of feeds, or has asked for. Raises `PayloadError`, `OSError`."""

@@ -101,6 +101,13 @@ class RetirementNotice(NamedTuple):
     message: str
 
 
+class UnknownToParent(NamedTuple):
+    """The parent has rejected this controller as unknown."""
+
+    #: The cause, and how to fix it.
+    message: str
+
+
 @dataclass(frozen=True, slots=True)
 class HeldCertificate:
     """A certificate that a controller depends on, or that a connected machine presents."""

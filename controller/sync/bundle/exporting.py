@@ -21,12 +21,14 @@ from controller.sync.blobs import named_by
 from controller.sync.bundle.payloads import PayloadChoice
 from controller.sync.bundle.peers import BundlePeer
 from controller.sync.bundle.sboms import SbomChoice
+from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.key_proofs import KeyName, endorsements_of
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import Selection, positions
+from federation.sync.grants import read_grant
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 from souverix.payloads.transfers import Payloads
@@ -99,6 +101,9 @@ class Exporter:
         Raises `LogError`, `OSError`, `PayloadError` and `BundleRefused` (too large).
         """
         if self._options.peer.is_parent:
+            domain, parent = self.manifest.exporter_domain, self.manifest.audience
+            reading = read_grant(self._replica.state, domain, parent)
+            self._writer.put_grant(await search_log(self._replica, reading))
             digests = await self._payloads.complete()
             self.manifest.held_payloads.extend(digests[:MAX_HELD_PAYLOADS])
         for payload in self._options.payloads.included:

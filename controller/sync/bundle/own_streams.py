@@ -7,18 +7,18 @@ more of these streams, or another version of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import grpc
 
 from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutcomeUnknown
 from controller.replica.replica import Replica
+from controller.sync.log_search import search_log
 from federation.events.chain import REMOVED, extend, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.fork_search import (
     PeerPosition,
-    Reading,
     chain_hash_at,
     holds,
     last_in_common,
@@ -26,8 +26,6 @@ from federation.sync.fork_search import (
 )
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-
-T = TypeVar("T")
 
 
 class OwnStreams:
@@ -50,7 +48,7 @@ class OwnStreams:
             is_present = stream.origin.incarnation >= self._replica.incarnation
             if stream.origin.controller == self._replica.state.controller and is_present:
                 remote = peer_position(stream, position)
-                if not await self._read(holds(self._replica.state, remote)):
+                if not await search_log(self._replica, holds(self._replica.state, remote)):
                     forgotten = max(forgotten, stream.origin.incarnation)
         if forgotten:
             try:
@@ -70,7 +68,9 @@ class OwnStreams:
         _, chain_hash = self._heads.get(stream, (0, b""))
         if not chain_hash:
             before = run.first_sequence - 1
-            local_hash = await self._read(chain_hash_at(self._replica.state, stream, before))
+            local_hash = await search_log(
+                self._replica, chain_hash_at(self._replica.state, stream, before)
+            )
             chain_hash = local_hash or b""
             if not matches_seal(chain_hash, run):
                 self._unknown.add(stream)
@@ -88,7 +88,7 @@ class OwnStreams:
         """
         state, truncated = self._replica.state, {}
         for stream, points in self._points.items():
-            last = await self._read(last_in_common(state, points))
+            last = await search_log(self._replica, last_in_common(state, points))
             if last < min(self._heads[stream][0], state.received(stream)):
                 truncated[stream] = last
         if truncated:
@@ -105,17 +105,6 @@ class OwnStreams:
                 f"the bundle of {self._peer} holds another version of what this controller wrote, and not from where "
                 "the two part. Nothing was imported; have it made again with --full",
             )
-
-    async def _read(self, search: Reading[T]) -> T:
-        """Runs a search that reads the log."""
-        try:
-            offset = next(search)
-            while True:
-                [commit] = await self._replica.read_commits(offset, 1)
-                offset = search.send(commit)
-        except StopIteration as done:
-            result: T = done.value
-            return result
 
 
 def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:

@@ -64,6 +64,8 @@ STEPS = {
     # These are put right on a controller's host, where a console can do nothing.
     "authority key failing": _CONTROLLERS,
     "backup overdue": _CONTROLLERS,
+    "child unknown": _CONTROLLERS,
+    "unknown to parent": _CONTROLLERS,
     "certificate ending": _CONTROLLERS,
     "child limit": _CONTROLLERS,
     "feed update failed": _CONTROLLERS,

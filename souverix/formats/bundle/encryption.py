@@ -12,10 +12,12 @@ from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from souverix.formats.bundle.errors import BundleRefused, Reason
-from souverix.internal.v1 import bundle_pb2
 
 #: The cipher suite of bundles and backups.
 SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+
+#: The volume and segment number with which a manifest's grant is encrypted. Real volumes start at 1.
+GRANT_POSITION = (0, 0)
 
 
 def recipient_key_id(public_key: bytes) -> str:
@@ -28,12 +30,10 @@ def encrypt(plain: bytes, recipient: X25519PublicKey, set_id: str, volume: int, 
     return SUITE.encrypt(plain, recipient, _info(set_id, volume, at))
 
 
-def decrypt(
-    stored: bytes, private: X25519PrivateKey, manifest: bundle_pb2.Manifest, at: int
-) -> bytes:
-    """Decrypts segment `at` of the volume with this manifest. Raises `BundleRefused`."""
+def decrypt(stored: bytes, private: X25519PrivateKey, set_id: str, volume: int, at: int) -> bytes:
+    """Decrypts segment `at` of a volume. Raises `BundleRefused`."""
     try:
-        return SUITE.decrypt(stored, private, _info(manifest.set_id, manifest.volume, at))
+        return SUITE.decrypt(stored, private, _info(set_id, volume, at))
     except InvalidTag as error:
         raise BundleRefused(
             Reason.NOT_DECRYPTABLE, f"segment {at + 1} cannot be decrypted"

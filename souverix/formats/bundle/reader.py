@@ -26,7 +26,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
 from federation.rules.root_succession import RootChainRefused, check_chain
-from souverix.formats.bundle.encryption import decrypt, recipient_key_id
+from souverix.formats.bundle.encryption import GRANT_POSITION, decrypt, recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import (
     ENCRYPTION_BYTES,
@@ -39,7 +39,7 @@ from souverix.formats.bundle.layout import (
     VERSION,
     signed_form,
 )
-from souverix.internal.v1 import bundle_pb2
+from souverix.internal.v1 import bundle_pb2, sync_pb2
 from souverix.trust.keys import Ed25519Verifier
 
 HASH_BYTES = 32
@@ -127,7 +127,7 @@ class BundleReader:
                     f"segment {number + 1} is not the one that was signed; copy the file again",
                 )
             if key is not None:
-                stored = decrypt(stored, key, manifest, number)
+                stored = decrypt(stored, key, manifest.set_id, manifest.volume, number)
             yield _content(decompressor, stored, segment, number)
         if self._file.read(1):
             raise BundleRefused(Reason.TRAILING_BYTES, "bytes follow the last segment")
@@ -212,6 +212,21 @@ def _read_head(file: BinaryIO) -> bytes:
 def unverified_manifest(file: BinaryIO) -> bundle_pb2.Manifest:
     """Returns a bundle's manifest without checking its signature. Raises `BundleRefused`, `OSError`."""
     return _parse_manifest(_read_head(file))[1]
+
+
+def unverified_grant(file: BinaryIO, private: X25519PrivateKey | None) -> sync_pb2.SignedGrant:
+    """Returns the exporter's grant, which is empty if the bundle has none. Raises `BundleRefused`, `OSError`.
+
+    `private` is the audience's key, for an encrypted file.
+    """
+    manifest = unverified_manifest(file)
+    data = manifest.grant
+    if data and (key := _key_for(manifest, private)):
+        data = decrypt(data, key, manifest.set_id, *GRANT_POSITION)
+    try:
+        return sync_pb2.SignedGrant.FromString(data)
+    except DecodeError as error:
+        raise BundleRefused(Reason.MALFORMED, "the exporter's grant cannot be parsed") from error
 
 
 def _parse_manifest(raw: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:

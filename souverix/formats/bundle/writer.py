@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from federation.events.chain import Signer
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from souverix.formats.bundle.encryption import encrypt, recipient_key_id
+from souverix.formats.bundle.encryption import GRANT_POSITION, encrypt, recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import (
     ENCRYPTION_BYTES,
@@ -85,6 +85,13 @@ class BundleWriter:
         self._content_bytes = 0
         self._content_events = 0
         self._volumes: list[_Volume] = []
+
+    def put_grant(self, grant: sync_pb2.SignedGrant) -> None:
+        """Adds the exporter's grant to every manifest. Call it first, because it reduces the space in each volume."""
+        data = grant.SerializeToString()
+        if self._recipient is not None:
+            data = encrypt(data, self._recipient, self._head.set_id, *GRANT_POSITION)
+        self._head.grant = data
 
     def put_payload(self, digest: str, size_bytes: int, offset: int, data: bytes) -> None:
         """Adds the next bytes of a payload of this size. They begin at `offset`, and fit into a segment."""

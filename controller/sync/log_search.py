@@ -1,0 +1,22 @@
+"""Runs the core's searches that only read the event log."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from controller.replica.replica import Replica
+from federation.sync.fork_search import Reading
+
+T = TypeVar("T")
+
+
+async def search_log(replica: Replica, search: Reading[T]) -> T:
+    """Feeds `search` the commits that it asks for, and returns its result. Raises `LogError`."""
+    try:
+        offset = next(search)
+        while True:
+            [commit] = await replica.read_commits(offset, 1)
+            offset = search.send(commit)
+    except StopIteration as done:
+        result: T = done.value
+        return result

@@ -1,0 +1,87 @@
+"""Keeps the grants that unknown children have presented until an administrator decides (`federation.sync.grants`).
+
+They are files instead of facts, because a fact in this controller's domain would reach the child's siblings. Losing a
+file does no harm: the child presents its grant again at every connection attempt, and in every bundle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from google.protobuf.message import DecodeError
+
+from controller.replica.replica import Replica
+from federation.sync.grants import (
+    Grant,
+    GrantRejected,
+    lost_incarnation,
+    verify_grant,
+    why_inadmissible,
+)
+from souverix.internal.v1.sync_pb2 import SignedGrant
+from souverix.trust.durable_files import write_durably
+
+_log = logging.getLogger(__name__)
+
+
+def admit_command(controller: str) -> str:
+    """Returns the command that admits `controller` at its parent."""
+    return f"souverixctl federation confirm-membership --admit {controller} --reason TEXT"
+
+
+class PendingGrants:
+    """The grants at one replica: at most one for each child that this controller has ever declared."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._directory = replica.config.controller.data_dir / "grants"
+        self._grants: dict[str, Grant] = {}
+
+    async def load(self) -> None:
+        """Reads the stored grants, and deletes those that are no longer pending. Call it after the log's replay."""
+        for path in await asyncio.to_thread(list, self._directory.glob("*")):
+            try:
+                grant = self.verify(
+                    SignedGrant.FromString(await asyncio.to_thread(path.read_bytes))
+                )
+            except (DecodeError, GrantRejected):
+                await asyncio.to_thread(path.unlink)
+            else:
+                self._grants[grant.controller] = grant
+
+    def pending(self) -> dict[str, Grant]:
+        """Returns the grants that an administrator can admit now, by controller id."""
+        state = self._replica.state
+        return {name: g for name, g in self._grants.items() if not why_inadmissible(state, g)}
+
+    def verify(self, signed: SignedGrant) -> Grant:
+        """Returns an untrusted grant if it is valid and could be admitted. Raises `GrantRejected`."""
+        state = self._replica.state
+        grant = verify_grant(state, self._replica.config.controller.domain, signed)
+        if why := why_inadmissible(state, grant):
+            raise GrantRejected(why)
+        return grant
+
+    async def add(self, grant: Grant) -> None:
+        """Stores a verified grant, unless a more complete one is stored. Raises `OSError`.
+
+        A grant from the current incarnation reveals a rollback of the log. The replica then restarts, and this method
+        raises `JournalClosed`.
+        """
+        known = self._grants.get(grant.controller)
+        if known is None or _event_count(grant) > _event_count(known):
+            await asyncio.to_thread(self._store, grant)
+            self._grants[grant.controller] = grant
+            _log.warning("an unknown child presented a grant", extra={"peer": grant.controller})
+        if (lost := lost_incarnation(self._replica.state, grant)) >= self._replica.incarnation:
+            await self._replica.handle_log_rollback(lost, grant.controller)
+
+    def _store(self, grant: Grant) -> None:
+        self._directory.mkdir(exist_ok=True)
+        data = SignedGrant(runs=grant.runs).SerializeToString()
+        write_durably(self._directory / grant.controller, data, private=True)
+
+
+def _event_count(grant: Grant) -> int:
+    return sum(len(run.events) for run in grant.runs)

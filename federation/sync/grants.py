@@ -1,0 +1,177 @@
+"""Lets a child prove its membership to a parent that lost the proof in a restore.
+
+A parent declares a child's domain, signing key and CA in that domain's control lane, so only the child's subtree and
+the parent's ancestors have a copy. These signed events are the child's *grant*. A parent that was restored from an
+older backup cannot authenticate the child, and therefore cannot get the grant back by sync.
+
+1. The child calls `read_grant`, and sends the result over the network or in a bundle.
+2. The parent calls `verify_grant`. A valid grant proves only that the child *was* a member. It may have been retired or
+   revoked later, and a stolen child would not say so. Nothing takes effect yet.
+3. An administrator confirms the membership, and the parent calls `admit`. This appends the original events instead of
+   declaring the domain again, so both logs agree, and everything that the child has written stays valid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from federation.errors import InvalidWrite, WrongState
+from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT
+from federation.events.chain import chain_start
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.state import State
+from federation.sync.fork_search import Reading, run_with
+from federation.sync.name_claims import serves_another
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Head, Receipt, check_shape
+from federation.writes.run_verification import verify_run
+from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+
+#: Limits of a grant. It is one run of about 2 KiB, unless the child's key or CA was replaced after it joined.
+MAX_GRANT_RUNS = 64
+MAX_GRANT_BYTES = 64 * 1024
+
+
+class GrantRejected(WrongState):
+    """A grant is invalid, or its holder cannot be admitted."""
+
+    reason = "GRANT_REJECTED"
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """A grant whose signatures are verified."""
+
+    #: The newest signing key that it grants.
+    key: facts_pb2.KeyGrant
+    #: The signed events, oldest first.
+    runs: Sequence[event_pb2.Run]
+
+    @property
+    def domain(self) -> str:
+        """The child's domain."""
+        return self.key.domain
+
+    @property
+    def controller(self) -> str:
+        """The child's controller."""
+        return self.key.controller
+
+
+def read_grant(state: State, domain: str, parent: str) -> Reading[sync_pb2.SignedGrant]:
+    """Returns what the controller `parent` signed in this controller's `domain`, up to the current key and CA.
+
+    The result is cut off at the limits of a grant. It is empty before the first sync.
+    """
+    current = (
+        *state.siblings(Key(domain, f"controllers/{state.controller}", KEY_GRANT)),
+        *state.siblings(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)),
+    )
+    # The first run of every stream is included, because one of them declares the domain.
+    ends = {
+        stream: max((w.sequence for w in current if w.origin == stream.origin), default=1)
+        for stream in state.streams
+        if (stream.domain, stream.origin.controller, stream.lane) == (domain, parent, Lane.CONTROL)
+    }
+    grant = sync_pb2.SignedGrant()
+    for stream, end in sorted(ends.items()):
+        last = 0
+        while last < min(end, state.received(stream)):
+            run = yield from run_with(state.streams[stream].index, stream, last + 1)
+            grant.runs.append(run)
+            if _is_too_large(grant):
+                del grant.runs[-1]
+                return grant
+            last = run.seal.sequence
+    return grant
+
+
+def verify_grant(state: State, own_domain: str, signed: sync_pb2.SignedGrant) -> Grant:
+    """Verifies that this controller signed an untrusted grant for a child of `own_domain`. Raises `GrantRejected`."""
+    if _is_too_large(signed):
+        raise GrantRejected(f"the grant exceeds {MAX_GRANT_RUNS} runs or {MAX_GRANT_BYTES} bytes")
+    try:
+        writes = list(_verified_writes(state, own_domain, signed.runs))
+    except InvalidWrite as error:
+        raise GrantRejected("the grant is malformed") from error
+    keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
+    if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
+        raise GrantRejected(f"the grant does not declare a child of {own_domain}")
+    return Grant(keys[-1], tuple(signed.runs))
+
+
+def why_inadmissible(state: State, grant: Grant) -> str:
+    """Returns why a verified grant cannot be admitted now, or an empty string if it can."""
+    domain, controller = grant.domain, grant.controller
+    if domain in state.authority.retired:
+        return f"domain {domain} is retired"
+    revoked = state.validity.bounds.sealed_incarnation(controller)
+    if revoked and grant.key.first_incarnation <= revoked:
+        return f"the signing key of {controller} was revoked"
+    if _is_name_reused(state, grant):
+        return f"the id of {domain} or {controller} now belongs to a different domain"
+    if all(_is_held(state, run) for run in grant.runs):
+        return f"{state.controller} already has this grant"
+    return ""
+
+
+def lost_incarnation(state: State, grant: Grant) -> int:
+    """Returns this controller's latest incarnation of which the grant has events that the log lacks, or 0.
+
+    The controller must start a later incarnation before it can `admit` the grant.
+    """
+    return max((r.stream.incarnation for r in grant.runs if not _is_held(state, r)), default=0)
+
+
+def admit(proposal: Proposal, grant: Grant) -> None:
+    """Appends the events of a verified grant, which makes its holder a child again. Raises `GrantRejected`."""
+    if why := why_inadmissible(proposal.state, grant):
+        raise GrantRejected(f"{grant.controller} cannot be admitted: {why}")
+    for run in grant.runs:
+        if proposal.receive(grant.controller, run) not in (Receipt.TAKEN, Receipt.REPEATED):
+            raise GrantRejected(f"the grant of {grant.controller} contradicts this event log")
+    proposal.close()
+
+
+def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
+    return len(grant.runs) > MAX_GRANT_RUNS or grant.ByteSize() > MAX_GRANT_BYTES
+
+
+def _verified_writes(
+    state: State, own_domain: str, runs: Sequence[event_pb2.Run]
+) -> Iterator[Write]:
+    """Yields the events of runs that must be gapless prefixes of this controller's control streams in one domain."""
+    heads: dict[StreamId, Head] = {}
+    for run in runs:
+        stream = stream_from_message(run.stream)
+        check_shape(stream, run)
+        head = heads.get(stream) or Head(0, chain_start(stream))
+        first, last = head.received + 1, run.seal.sequence
+        verified = verify_run(stream, run, head.chain_hash, state.keys, state.decoder)
+        if (
+            (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
+            or stream.origin.controller != state.controller
+            or run.first_sequence != first
+            or not verified.is_seal_valid
+            or state.keys.check_entitlement(
+                stream, own_domain, first, last, run.seal.key_id, state.authority
+            )
+            or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
+        ):
+            raise GrantRejected(f"the grant is not signed by a valid key of {state.controller}")
+        heads[stream] = Head(last, run.seal.chain_hash)
+        yield from filter(None, verified.writes or ())
+
+
+def _is_held(state: State, run: event_pb2.Run) -> bool:
+    return state.received(stream_from_message(run.stream)) >= run.seal.sequence
+
+
+def _is_name_reused(state: State, grant: Grant) -> bool:
+    """Tells whether the log has a different declaration of the grant's domain or controller."""
+    is_known = grant.domain in state.authority.records
+    return serves_another(state, grant.controller, grant.domain) or (
+        is_known and not _is_held(state, grant.runs[0])
+    )
