@@ -14,12 +14,12 @@ DOCS = ROOT / "docs"
 
 
 def modules(*folders: str, containing: str) -> Iterator[tuple[Path, ast.Module]]:
-    """Yields the modules below some folders of the repository, with their syntax trees.
+    """Yields the modules in some folders or files of the repository, with their syntax trees.
 
     Only those whose text has a match of the pattern `containing` are parsed, because all would take seconds.
     """
     for folder in folders:
-        for path in sorted((ROOT / folder).rglob("*.py")):
+        for path in sorted(ROOT.glob(folder if folder.endswith(".py") else f"{folder}/**/*.py")):
             if re.search(containing, text := path.read_text()):
                 yield path, ast.parse(text)
 
