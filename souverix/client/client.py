@@ -384,14 +384,18 @@ class AsyncCommand:
         self.state = state
 
     async def wait(self, limit_s: float | None = None) -> command_pb2.Command:
-        """Waits until all targets have finished, and returns the command. Raises WaitedTooLong, Refused."""
+        """Waits until all targets have finished, and returns the command. Raises WaitedTooLong, Refused.
+
+        If a delivery is indeterminate, waits for the node's late result until the command expires.
+        """
         finished: set[str] = set()
         request = command_pb2.WatchDeliveriesRequest(name=self.state.name)
         async with aclosing(self._client.watch(request, limit_s)) as steps:
             async for step in steps:
+                finished.discard(step.changed.node)
                 if step.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
                     finished.add(step.changed.node)
-                if len(finished) >= self.state.target_count:
+                if len(finished) >= self.state.target_count and not step.awaits_late_results:
                     get = command_pb2.GetCommandRequest(name=self.state.name)
                     self.state = (await self._client.call(get)).command
                     return self.state

@@ -431,4 +431,8 @@ def test_an_unconfirmed_at_most_once_command_is_indeterminate_after_a_change_of_
     fleet.signal_agent(signal.SIGCONT, "host-3")
     fleet.wait_for(fleet.issue("host-3"), State.DELIVERY_STATE_SUCCEEDED)
     delivery = fleet.delivery(command)
-    assert (delivery.state, delivery.attempts) == (State.DELIVERY_STATE_INDETERMINATE, 1)
+    # The agent runs the command only if it reads it from the old connection before it notices that this is closed.
+    assert (delivery.state, delivery.late_result, delivery.attempts) in (
+        (State.DELIVERY_STATE_INDETERMINATE, False, 1),
+        (State.DELIVERY_STATE_SUCCEEDED, True, 1),
+    )

@@ -20,6 +20,7 @@ from controller.fleet.command.messages import (
     command_facts,
     command_from_fact,
     delivery_key,
+    delivery_record,
     delivery_to,
     listed_commands,
     state_at,
@@ -28,7 +29,7 @@ from controller.fleet.command.messages import (
     view_of,
 )
 from controller.fleet.command.targets import resolve
-from controller.fleet.facts import Facts
+from controller.fleet.facts import Facts, is_retired
 from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, freshness_of
@@ -254,7 +255,10 @@ class CommandService(Part):
     async def watch_deliveries(
         self, request: command_pb2.WatchDeliveriesRequest, caller: Caller
     ) -> AsyncIterator[command_pb2.WatchDeliveriesResponse]:
-        """Streams deliveries and their changes, until the command is done or the stream reaches its maximum age."""
+        """Streams deliveries and their changes, until the command is done or the stream reaches its maximum age.
+
+        An indeterminate delivery keeps the stream open until the command expires, because a late result can resolve it.
+        """
         replica, command_id = self._replica, id_in_name(request.name, "commands")
         command = _view(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
@@ -266,9 +270,14 @@ class CommandService(Part):
                 reply = reply_of(step, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_logs(caller, request, [reply.changed])
+                reply.awaits_late_results = (
+                    bool(view.indeterminate)
+                    and wall_clock_ms() < command.expire_time.ToMilliseconds()
+                )
                 yield reply
                 has_sent_initial = has_sent_initial or not step.item
-                if has_sent_initial and len(view.finished) >= target_count:
+                is_done = len(view.finished) >= target_count and not reply.awaits_late_results
+                if has_sent_initial and is_done:
                     return
 
     async def _audit_logs(
@@ -332,6 +341,8 @@ class _DeliveryView:
         self._changes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
         self.finished: set[str] = set()
+        #: The finished nodes whose outcome is unknown, and which can still report it.
+        self.indeterminate: set[str] = set()
 
     def items(self) -> Iterable[str]:
         """Returns the nodes known here."""
@@ -348,7 +359,7 @@ class _DeliveryView:
                 yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
                 # A watch that lags shows the latest write already for an earlier commit.
-                node, write = key.subject.rpartition("/")[2], self._state.winner(key)
+                node, write = key.subject.rpartition("/")[2], delivery_record(self._state, key)
                 if node not in self._changes or self._changes[node] != write:
                     self._changes[node] = write
                     yield node
@@ -360,7 +371,13 @@ class _DeliveryView:
 
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns the delivery to a node."""
-        delivery = delivery_to(self._state, self._targets[item])
+        target = self._targets[item]
+        delivery = delivery_to(self._state, target)
+        is_unknown = delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
+        if is_unknown and not is_retired(self._state, target.domain):
+            self.indeterminate.add(item)
+        else:
+            self.indeterminate.discard(item)
         if delivery.state in FINISHED:
             self.finished.add(item)
         return delivery

@@ -60,7 +60,7 @@ class Trigger(enum.Enum):
 
 _S, _T = DeliveryState, Trigger
 
-#: Final states. An answer that arrives in one of them is recorded as late.
+#: States in which nothing more is sent. An answer that arrives in one is recorded as late, and resolves INDETERMINATE.
 TERMINAL: Final = frozenset(_S) - {_S.PENDING, _S.DISPATCHED}
 
 #: The trigger for each state that a node can report.
@@ -121,8 +121,12 @@ TRANSITIONS: Final[Transitions[DeliveryState, Trigger]] = {
     },
     **{
         (ended, answer): Transition(ended, "the outcome was told; the answer is kept beside it")
-        for ended in sorted(TERMINAL)
+        for ended in sorted(TERMINAL - {_S.INDETERMINATE})
         for answer in ANSWERS.values()
+    },
+    **{
+        (_S.INDETERMINATE, answer): Transition(state, "a late result resolves the unknown outcome")
+        for state, answer in ANSWERS.items()
     },
 }
 
@@ -162,7 +166,7 @@ class Delivery:
 
     @property
     def is_terminal(self) -> bool:
-        """Tells whether the state is final."""
+        """Tells whether the deliverer has finished with this delivery."""
         return self.state in TERMINAL
 
 
@@ -184,7 +188,7 @@ def advance(
         return None
     if answer is not None and delivery.answer is not None:
         return None
-    if answer is not None and delivery.is_terminal:
+    if answer is not None and transition.to is delivery.state:
         reason = f"{delivery.reason}_THEN_{answer.state.name}".lstrip("_")
         return replace(delivery, reason=reason, answer=answer, late=True)
     is_sent = transition.to is DeliveryState.DISPATCHED
@@ -196,5 +200,6 @@ def advance(
         dispatch_ms=now_ms if is_sent and delivery.dispatch_ms is None else delivery.dispatch_ms,
         update_ms=now_ms,
         answer=answer,
+        late=delivery.is_terminal,
         fencing_token=fencing_token if is_sent else delivery.fencing_token,
     )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from controller.fleet.command.delivery import (
+    ANSWERS,
     TERMINAL,
     Answer,
     Delivery,
@@ -204,15 +205,35 @@ def targets_of(facts: Facts, command_id: str, also_in: Iterable[str] = ()) -> li
     ]
 
 
+def delivery_record(
+    facts: Facts, key: Key[command_pb2.Delivery]
+) -> Write[command_pb2.Delivery] | None:
+    """Returns the effective record of a delivery, or None if there is no record.
+
+    A restored controller can record INDETERMINATE before its parent returns the result that it had lost. That result is
+    the older of two concurrent writes, but takes precedence.
+    """
+    winner = facts.winner(key)
+    if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
+        return winner
+    results = (write for write in facts.siblings(key) if write.event().delivery.state in ANSWERS)
+    return max(results, key=lambda write: write.stamp, default=winner)
+
+
 def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
     """Returns the delivery to one node. It is pending if nothing is recorded here. What was open when its domain was
     retired is indeterminate.
     """
-    delivery = delivery_key(target).read(facts) or command_pb2.Delivery(
-        command_id=target.command_id,
-        node=target.node,
-        state=wire_name(DeliveryState.PENDING),
-        reason=NOT_HEARD_OF,
+    record = delivery_record(facts, delivery_key(target))
+    delivery = (
+        record.body()
+        if record
+        else command_pb2.Delivery(
+            command_id=target.command_id,
+            node=target.node,
+            state=wire_name(DeliveryState.PENDING),
+            reason=NOT_HEARD_OF,
+        )
     )
     if delivery.state not in FINISHED and is_retired(facts, target.domain):
         delivery.state, delivery.reason = command_pb2.DELIVERY_STATE_INDETERMINATE, "DOMAIN_RETIRED"
@@ -221,7 +242,7 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
 
 def state_at(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
     """Returns the state of a delivery, without checking its answer. One that this release does not know is pending."""
-    write = facts.winner(key)
+    write = delivery_record(facts, key)
     state = write.event().delivery.state if write else None
     if state not in FINISHED and is_retired(facts, key.domain):
         return command_pb2.DELIVERY_STATE_INDETERMINATE

@@ -11,6 +11,7 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
+from controller.fleet.command.messages import delivery_record
 from controller.fleet.facts import Facts, authority_in, optional_ms, some_of, state_of
 from federation.events.aspects import DELIVERY
 from federation.events.clock import wall_ms_of
@@ -84,7 +85,7 @@ class CommandFailures(Tracker):
         return "/".join(source.split("/")[:3])
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Checks a command. The item disappears after a fixed time, because nothing else ends it."""
+        """Checks a command. The item disappears after a fixed time, unless late results resolve it first."""
         command = self.owner_of(source)
         if source != command:
             self._note_delivery(command, source)
@@ -115,7 +116,7 @@ class CommandFailures(Tracker):
 
     def _note_delivery(self, command: str, source: str) -> None:
         domain, _, subject = source.partition("/")
-        write = self.facts.winner(Key(domain, subject, DELIVERY))
+        write = delivery_record(self.facts, Key(domain, subject, DELIVERY))
         if write is None:
             return
         node, delivery = source.removeprefix(f"{command}/"), write.body()

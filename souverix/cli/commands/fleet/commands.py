@@ -123,12 +123,13 @@ COMMANDS = Resource(
 
 
 def _check(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """The `Check` of a command. A finished command cannot change, so then its last known state counts."""
+    """The `Check` of a command. Once all results are known, the command cannot change, so a stale read is enough."""
     unmet = check_fields(COMMANDS, client, name, conditions)
     command = client.call(command_pb2.GetCommandRequest(name=name)).command
     if unmet:
         return wait_text(command.waits[0]) if command.waits else unmet
-    with Client(replace(client.context, current=not command.done)) as confirming:
+    is_final = command.done and not command.deliveries.indeterminate
+    with Client(replace(client.context, current=not is_final)) as confirming:
         return check_fields(COMMANDS, confirming, name, conditions)
 
 
@@ -217,17 +218,19 @@ def _changes(
     """Yields the steps of a watch, and the number of finished targets by state. Ends when all are finished, or after
     `timeout_s`.
     """
-    finished: set[str] = set()
+    finished: dict[str, str] = {}
     results: Counter[str] = Counter()
     for reply in session.connection.watch(
         command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s
     ):
         each = reply.changed
-        if each.state > command_pb2.DELIVERY_STATE_DISPATCHED and each.node not in finished:
-            finished.add(each.node)
-            results[enum_field_name(each, "state")] += 1
+        if each.node in finished:
+            results -= Counter([finished.pop(each.node)])
+        if each.state > command_pb2.DELIVERY_STATE_DISPATCHED:
+            finished[each.node] = enum_field_name(each, "state")
+            results[finished[each.node]] += 1
         yield reply, results
-        if len(finished) >= command.target_count:
+        if len(finished) >= command.target_count and not reply.awaits_late_results:
             return
 
 

@@ -53,8 +53,11 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
         await agent.say(result=result(once.id, pong="after all"))
         await agent.hear("result_ack")
         delivery = (await deliveries(second, once.name))[0]
-        assert (delivery.state, delivery.late_result) == (INDETERMINATE, True)
-        assert delivery.reason == "LEADER_CHANGED_THEN_SUCCEEDED"
+        assert (delivery.state, delivery.late_result) == (
+            command_pb2.DELIVERY_STATE_SUCCEEDED,
+            True,
+        )
+        assert (delivery.reason, delivery.attempts) == ("", 1)
 
 
 async def test_what_waits_survives_a_change_of_leader(directory: Directory) -> None:

@@ -38,8 +38,8 @@ EXPECTED: dict[tuple[DeliveryState, Trigger], DeliveryState | None] = {
     (S.DISPATCHED, T.RESEND): S.DISPATCHED,
     (S.DISPATCHED, T.EXPIRY): S.EXPIRED,
     (S.DISPATCHED, T.DISPATCH_UNCONFIRMED): S.INDETERMINATE,
-    **{(w, t): s for w in WAITING for s, t in ANSWERS.items()},
-    **{(e, t): e for e in TERMINAL for t in ANSWERS.values()},
+    **{(w, t): s for w in (*WAITING, S.INDETERMINATE) for s, t in ANSWERS.items()},
+    **{(e, t): e for e in TERMINAL - {S.INDETERMINATE} for t in ANSWERS.values()},
 }
 
 
@@ -62,11 +62,11 @@ def test_every_edge_says_why() -> None:
     )
 
 
-def test_a_terminal_state_never_changes() -> None:
+def test_a_known_outcome_never_changes() -> None:
     assert all(
         transition.to is state
         for (state, _), transition in TRANSITIONS.items()
-        if state in TERMINAL
+        if state in TERMINAL - {S.INDETERMINATE}
     )
 
 
