@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import grpc
 
+from controller.eventlog.errors import LogError
 from federation.errors import FederationError
 
 #: Reason of a write that may or may not have been committed.
@@ -99,6 +101,20 @@ class JournalOverloaded(JournalError):
 
 class WriteOutcomeUnknown(JournalError):
     """The commit may or may not have been made. The caller should repeat the request with the same request_id."""
+
+
+@contextmanager
+def partial_write(subject: str) -> Iterator[None]:
+    """Marks a block in which part of a request, described by `subject`, may already have taken effect.
+
+    Journal and log errors tell a client that nothing was changed. In this block, they become `WriteOutcomeUnknown`.
+    """
+    try:
+        yield
+    except (JournalError, LogError) as error:
+        raise WriteOutcomeUnknown(
+            f"{subject} may have taken effect, fully or in part; one of its steps failed: {error}"
+        ) from error
 
 
 class SlowWatcher(Exception):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from controller.eventlog.errors import OutcomeUnknown
+from controller.eventlog.etcd import errors as etcd_errors
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
 from controller.eventlog.etcd_layout import Layout, as_log_errors
 from souverix.etcdrpc import etcdrpc_pb2 as pb
@@ -54,10 +56,16 @@ class EtcdReplicas:
             await self._etcd.call(lambda member: member.cluster.MemberPromote, request, write=True)
 
     async def remove_member(self, address: str) -> None:
-        """Removes a member. etcd refuses that if the rest has no running majority."""
+        """Removes a member. etcd refuses that if the rest has no running majority.
+
+        Raises `OutcomeUnknown` if etcd does not answer, and another `LogError` if the member remains.
+        """
         if (found := (await self.members()).get(address)) is not None:
             request = pb.MemberRemoveRequest(ID=found.ID)
             with as_log_errors():
-                await self._etcd.call(
-                    lambda member: member.cluster.MemberRemove, request, write=True
-                )
+                try:
+                    await self._etcd.call(
+                        lambda member: member.cluster.MemberRemove, request, write=True
+                    )
+                except etcd_errors.OutcomeUnknown as error:
+                    raise OutcomeUnknown(str(error)) from error

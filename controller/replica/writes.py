@@ -23,7 +23,6 @@ from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
 from controller.replica.journal import Journal
 from federation.errors import (
-    AuthorityError,
     InvalidField,
     InvalidWrite,
     OutOfReach,
@@ -313,15 +312,16 @@ class Writer:
         return table.decide_write(controller, self._own_domain, call.domain, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
-        """Raises `AuthorityError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
+        """Raises `ServiceError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
         master = self._forwarded.master_of((call.caller.principal, call.request_id))
         if master is not None:
-            raise AuthorityError(
-                f"request_id {call.request_id!r} was passed on to {master} before the link went down, and may have "
+            raise ServiceError(
+                grpc.StatusCode.UNAVAILABLE,
+                OUTCOME_UNKNOWN,
+                f"request_id {call.request_id!r} was forwarded to {master} before the link went down, and may have "
                 "been executed there; repeat it when the link is up, or use a new request_id for a new write",
-                domain=call.domain,
-                master_of_record=master,
-                request_id=call.request_id,
+                {"domain": call.domain, "master_of_record": master, "request_id": call.request_id},
+                retry_after_ms=1000,
             )
 
     def _original_outcome(self, call: WriteCall) -> tuple[_Decision, int | None]:

@@ -57,7 +57,10 @@ def exit_code_of(error: ClientError) -> ExitCode:
     """Returns the exit code of a run that ends with this error."""
     kind = error.code if isinstance(error, Refused) else type(error)
     default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
-    return _EXIT_CODES.get(kind, default_code)
+    code = _EXIT_CODES.get(kind, default_code)
+    if error.outcome_unknown and code is not ExitCode.TIMEOUT:
+        return ExitCode.UNAVAILABLE
+    return code
 
 
 def as_ctl_error(error: Exception) -> ClientError | None:

@@ -23,7 +23,10 @@ class ExitCode(IntEnum):
     NOT_FOUND = 3, "the controller does not know it"
     CONFLICT = 4, "conflict: it already exists, has another etag, or a precondition is not met"
     DENIED = 5, "not allowed"
-    UNAVAILABLE = 6, "no controller answered, it is overloaded, or a required link is down"
+    UNAVAILABLE = (
+        6,
+        "no controller answered, it is overloaded, a link is down, or a write's outcome is unknown",
+    )
     TIMEOUT = 7, "not finished in time; a write may still have been carried out"
     NOT_INTACT = 8, "verification found an error"
     DIFFERENT = 9, "the fleet differs from the files"

@@ -162,6 +162,8 @@ class Verb(click.Command):
                 verb(session, **ctx.params)
         except Refused as refused:
             field = refused.metadata.get("field", "").rpartition(".")[2]
+            if refused.outcome_unknown:
+                raise
             for option in self.params:
                 if field and str(option.name).rpartition("__")[2] == field:
                     refused.next_step = f"correct {option.opts[0]}"

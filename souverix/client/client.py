@@ -57,6 +57,7 @@ _RESUMABLE_CODES = {
     StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.DEADLINE_EXCEEDED,
 }
+_WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", "Upload")
 # Why an answer may be old, by the cause that the controller names.
 _STALE_CAUSES = {
     "log": "the replica cannot reach its log",
@@ -267,9 +268,10 @@ class AsyncClient:
                 unreachable, refused = error, Refused.of(error, method, self.address)
             except Refused as error:
                 refused, is_late = error, error.code is StatusCode.DEADLINE_EXCEEDED
+                if refused.outcome_unknown and _is_write(sample):
+                    ambiguous = refused
                 if answered or not (is_late or refused.is_retryable_elsewhere):
-                    raise  # This controller knows the outcome of earlier attempts.
-                ambiguous = refused if refused.outcome_unknown else ambiguous
+                    break
                 if is_late and not is_unary:
                     break
                 left = (connection.route, refused.reason or refused.code.name)
@@ -289,11 +291,15 @@ class AsyncClient:
         if unreachable is not None and not unreachable.timed_out:
             advice = await self._connections.advice(unreachable, time.monotonic() - began_s)
             refused.next_step = advice or refused.next_step
-        if request_id and ambiguous is not None:
-            refused = ambiguous
-            refused.next_step += (
-                f"; it is unknown whether the write was carried out: repeat it with `request_id` {request_id}, which"
-                " carries it out at most once"
+        # A rejected retry proves nothing about an earlier attempt: permissions and load are checked before the request
+        # id, and a new leader does not know which writes its predecessor forwarded.
+        refused.outcome_unknown = ambiguous is not None
+        if ambiguous is not None:
+            refused = ambiguous if refused.is_retryable_elsewhere else refused
+            refused.next_step += "; it is unknown whether the write was carried out: " + (
+                f"repeat it with `request_id` {request_id}, which carries it out at most once"
+                if request_id
+                else "check the current state before you repeat it"
             )
         raise refused
 
@@ -412,6 +418,14 @@ def _method_of(descriptor: Any) -> tuple[str, type[Message]]:
             if method.input_type == descriptor:
                 return f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type)
     raise TypeError(f"no method takes {descriptor.full_name}")
+
+
+def _is_write(request: Any) -> bool:
+    """Returns whether a request can change the fleet. Exports and tunnels have side effects, but do not change it."""
+    if hasattr(request, "request_id"):
+        return not getattr(request, "validate_only", False)
+    is_check = getattr(request, "check_only", False)
+    return not is_check and request.DESCRIPTOR.name.startswith(_WRITES_WITHOUT_REQUEST_ID)
 
 
 def _resume_token(reply: Any) -> str:

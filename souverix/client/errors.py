@@ -56,6 +56,9 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
 class ClientError(Exception):
     """An error with its cause. `next_step` is advice, or empty if the message is enough."""
 
+    #: True if a write may have been committed although the call failed, by its last attempt or by an earlier one.
+    outcome_unknown = False
+
     def __init__(self, message: str, next_step: str = "") -> None:
         super().__init__(message)
         self.message = message
@@ -88,6 +91,7 @@ class Refused(ClientError):
         self.retry_after_s: float | None = None
         with suppress(DecodeError):  # The status itself is enough.
             self._read(status_pb2.Status.FromString(details))
+        self.outcome_unknown = _may_have_succeeded(code, self.reason)
         advice = _NEXT_STEPS.get(self.reason) or _NEXT_STEPS.get(code, "see the controller's log")
         if code is grpc.StatusCode.UNAVAILABLE and self.reason not in _NEXT_STEPS and self.reason:
             advice = _REPEAT_LATER  # A controller answered, so the address is correct.
@@ -123,12 +127,15 @@ class Refused(ClientError):
             return False
         return self.code is grpc.StatusCode.UNAVAILABLE or self.reason == NOT_LEADER
 
-    @property
-    def outcome_unknown(self) -> bool:
-        """True if a write may have been carried out although the call failed.
 
-        An unavailable controller names a reason. With every reason except OUTCOME_UNKNOWN, nothing was changed.
-        """
-        if self.code is grpc.StatusCode.UNAVAILABLE:
-            return self.reason in ("", OUTCOME_UNKNOWN)
-        return self.code is grpc.StatusCode.DEADLINE_EXCEEDED
+def _may_have_succeeded(code: grpc.StatusCode, reason: str) -> bool:
+    """Returns whether a write that ended with this status may have been committed."""
+    if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED):
+        # Without a reason, the status comes from gRPC or a proxy, and not from a controller.
+        return reason in ("", OUTCOME_UNKNOWN, "RESPONSE_TOO_LARGE")
+    return code in (
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.INTERNAL,
+        grpc.StatusCode.UNKNOWN,
+    )

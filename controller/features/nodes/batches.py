@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 from google.rpc import error_details_pb2
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
-from controller.errors.exceptions import ForwardedStatus, ServiceError
+from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
 from controller.errors.status import status_of
 from controller.features.nodes.writes import NodeWrite, creation_of, update_of
 from controller.fleet.facts import Facts
@@ -118,7 +119,10 @@ class NodeBatches(Part):
                 group, lambda item: item.change.request.ByteSize(), MAX_SUBMISSION_BYTES
             )
         ]
-        await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))
+        self._replica.journal()  # A standby rejects the whole batch.
+        is_atomic = len(parts) == 1 or request.validate_only
+        with nullcontext() if is_atomic else partial_write("the batch"):
+            await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))
         if not request.validate_only:
             method = method_of(request)
             await asyncio.gather(*(self._note_refusal(method, caller, *each) for each in refusals))

@@ -14,7 +14,7 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import DataKept, JournalError, ServiceError
+from controller.errors.exceptions import DataKept, JournalError, ServiceError, partial_write
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.blobs import BlobStore
@@ -201,7 +201,8 @@ class BundleMethods(Part):
                             total=importer.total,
                         )
                         yield controller_pb2.ImportBundleResponse(progress=progress)
-                    imported = running.result()
+                    with contextlib.nullcontext() if check_only else partial_write("the import"):
+                        imported = running.result()
                 except BundleRefused as error:
                     if error.reason is Reason.KEY_UNKNOWN:
                         await self._check_grant(Path(file.name), error, check_only=check_only)
@@ -209,7 +210,8 @@ class BundleMethods(Part):
                 finally:
                     await cancel_and_wait(running)
                     if importer.imported is not None and not check_only:
-                        await run_uninterrupted(self._audit_import(caller, importer.imported))
+                        with partial_write("the import"):
+                            await run_uninterrupted(self._audit_import(caller, importer.imported))
             if not check_only:
                 await self._take_feeds(imported.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=imported)

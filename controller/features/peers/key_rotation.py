@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 
 from controller.auth.caller import Caller
+from controller.errors.exceptions import partial_write
 from controller.fleet.audit.entries import write_audit
 from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.pki.key_store import NEXT_SIGNING_KEY
@@ -50,7 +51,8 @@ class KeyRotation(Reconciler[str]):
             old_key_id = self.replica.signer.key_id
             await keys.share(journal, {NEXT_SIGNING_KEY: key.pem})
             await journal.submit(partial(self._write, key=key, caller=caller))
-            await keys.settle(journal)
+            with partial_write("the key rotation"):
+                await keys.settle(journal)
             return old_key_id
 
     def _write(self, proposal: Proposal, key: Ed25519Signer, caller: Caller) -> None:

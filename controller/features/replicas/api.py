@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.eventlog.errors import LogError
+from controller.errors.exceptions import WriteOutcomeUnknown, partial_write
+from controller.eventlog.errors import LogError, OutcomeUnknown
 from controller.features.replicas.content import ContentMethods
 from controller.fleet.audit.entries import write_audit
 from controller.replica.directory import ReplicaDirectory
@@ -61,6 +62,10 @@ class ReplicaMethods(Part):
         if found.member_address:
             try:
                 await etcd.remove_member(found.member_address)
+            except OutcomeUnknown as error:
+                raise WriteOutcomeUnknown(
+                    f"etcd did not confirm the removal of {name}: {error}"
+                ) from error
             except LogError as error:
                 raise WrongState(
                     f"etcd has not removed the member of {name} ({error}); start the other replicas, and try again"
@@ -71,6 +76,7 @@ class ReplicaMethods(Part):
             changes=[{"field": "replica", "old_value": name}],
             details={"replica": name, "address": found.address},
         )
-        await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))
-        await etcd.delete(name)
+        with partial_write(f"the removal of {name}"):
+            await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))
+            await etcd.delete(name)
         return replica_pb2.DeleteReplicaResponse()

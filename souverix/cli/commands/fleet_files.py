@@ -112,11 +112,14 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     output.note(f"{counted(len(receipts), 'change')} made")
     warn_of_writes(session, receipts)
     for change, error in refusals:
-        output.note(f"not made: {change.action} {change.subject}", "bold red")
+        verdict = "outcome unknown" if error.outcome_unknown else "not made"
+        output.note(f"{verdict}: {change.action} {change.subject}", "bold red")
         output.error(error)
     if refusals:
+        is_unknown = any(error.outcome_unknown for _, error in refusals)
+        verdict = "may not have been made" if is_unknown else "could not be made"
         raise ClientError(
-            f"{len(refusals)} of {counted(len(changes), 'change')} could not be made",
+            f"{len(refusals)} of {counted(len(changes), 'change')} {verdict}",
             "remove the causes above, and repeat the command: it makes only what is missing",
         )
 

@@ -59,7 +59,10 @@ async def run(
 
     await asyncio.get_running_loop().run_in_executor(_THREADS, run_all)
     if not outcome.writes:
-        raise next(iter(outcome.failures.values()), BadInput("nothing matches"))
+        errors = outcome.failures.values()
+        raise max(
+            errors, key=lambda error: error.outcome_unknown, default=BadInput("nothing matches")
+        )
     outcome.node_count = session.changed_node_count
     return outcome
 

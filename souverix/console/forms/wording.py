@@ -36,10 +36,13 @@ def sentence(line: CommandLine, text: str) -> str:
 
 def explanation(line: CommandLine, error: ClientError) -> str:
     """Returns the cause of an error, and what to do."""
+    if error.outcome_unknown:
+        return "The controller did not confirm the change, so its outcome is unknown. It is safe to repeat."
     if isinstance(error, Refused) and error.reason == ETAG_MISMATCH:
         return "It has changed since you saw it. Go back, and look at it again."
-    if isinstance(error, Refused) and error.outcome_unknown:
-        return "The controller did not answer. If you had confirmed, the outcome is unknown; it is safe to repeat."
+    no_answer = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+    if isinstance(error, Refused) and error.code in no_answer and not error.reason:
+        return "The controller did not answer. It is safe to repeat."
     return sentence(line, "; ".join(filter(None, [error.message, error.next_step])))
 
 

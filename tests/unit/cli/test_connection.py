@@ -168,6 +168,17 @@ async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     assert "it is unknown whether" in ran.err
 
 
+async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    lost = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
+    controller.on(policy_pb2.CreatePolicyRequest, lost, Fail(grpc.StatusCode.FAILED_PRECONDITION))
+    ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
+    assert ran.exit_code == ExitCode.UNAVAILABLE
+    assert "it is unknown whether" in ran.err
+    assert "--request-id mine" in ran.err
+
+
 async def test_an_old_replica_is_told_of_once_and_current_answers_can_be_demanded(
     serve: Serve, controller: ScriptedController
 ) -> None:

@@ -122,6 +122,17 @@ async def test_a_refused_resource_does_not_stop_the_others(
     assert "1 of 2 changes could not be made" in ran.err
 
 
+async def test_a_change_with_an_unknown_outcome_is_not_reported_as_not_made(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    controller.on(policy_pb2.GetPolicyRequest, policy("p1"))
+    controller.on(policy_pb2.UpdatePolicyRequest, Fail(grpc.StatusCode.INTERNAL))
+    fleet = written(tmp_path, declared("p1", version="v1"))
+    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert "outcome unknown: change policy a1/p1" in ran.err
+    assert "1 of 1 change may not have been made" in ran.err
+
+
 async def test_domains_are_created_below_their_parents_and_before_their_resources(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:

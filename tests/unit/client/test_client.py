@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
 from souverix.client import AsyncClient, Client, Context, Refused, WaitedTooLong
-from souverix.v1 import command_pb2, node_pb2, policy_pb2
+from souverix.v1 import command_pb2, node_pb2, policy_pb2, replica_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
 
@@ -46,6 +47,38 @@ async def test_a_refusal_says_what_the_controller_said(
             await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert (refused.value.reason, refused.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
     assert "read the resource again" in refused.value.next_step
+
+
+LOST = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
+OVERLOADED = Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="OVERLOADED")
+TOO_LARGE = Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="RESPONSE_TOO_LARGE")
+WRITE = policy_pb2.CreatePolicyRequest()
+
+
+@pytest.mark.parametrize(
+    ("sent", "failures", "is_unknown"),
+    [
+        (WRITE, [OVERLOADED], False),
+        (WRITE, [UNAVAILABLE, OVERLOADED], False),
+        (WRITE, [LOST, OVERLOADED], True),
+        (WRITE, [LOST, Fail(grpc.StatusCode.PERMISSION_DENIED)], True),
+        (WRITE, [Fail(grpc.StatusCode.INTERNAL, reason="INTERNAL")], True),
+        (WRITE, [Fail(grpc.StatusCode.UNKNOWN)], True),
+        (WRITE, [TOO_LARGE], True),
+        (replica_pb2.DeleteReplicaRequest(), [LOST, Fail(grpc.StatusCode.NOT_FOUND)], True),
+        (policy_pb2.CreatePolicyRequest(validate_only=True), [LOST, OVERLOADED], False),
+        (node_pb2.GetNodeRequest(), [Fail(grpc.StatusCode.INTERNAL)], False),
+    ],
+)
+async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeeded(
+    serve: Serve, controller: ScriptedController, sent: Any, failures: list[Fail], is_unknown: bool
+) -> None:
+    controller.on(type(sent), *failures)
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        with pytest.raises(Refused) as refused:
+            await client.call(sent)
+    assert refused.value.outcome_unknown == is_unknown
+    assert ("it is unknown whether" in refused.value.next_step) == is_unknown
 
 
 async def test_pages_are_joined_up_to_the_limit(

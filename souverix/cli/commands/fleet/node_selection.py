@@ -55,20 +55,38 @@ def change_selected(
         hint = ": --subtree includes the domains below" if excludes_subtree else ""
         output.table(("DOMAIN", "NODES"), rows, f"no node matches{hint}")
     confirm(session, len(nodes), option_values)
-    refused = {}
+    refused, unknown = {}, {}
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
                 change(node.name, {**option_values, "request_id": None})
             except Refused as error:
-                refused[node.id] = str(error)
+                failures = unknown if error.outcome_unknown else refused
+                failures[node.id] = str(error)
     is_dry_run = option_values["validate_only"]
     if not output.is_table:
-        output.document({"domains": dict(by_domain), "refused": refused, "dryRun": is_dry_run})
-    elif refused:
-        output.table(("NODE", "NOT POSSIBLE BECAUSE"), list(refused.items()), "")
-    changed = counted(len(nodes) - len(refused), "node")
+        output.document(
+            {
+                "domains": dict(by_domain),
+                "refused": refused,
+                "outcomeUnknown": list(unknown),
+                "dryRun": is_dry_run,
+            }
+        )
+    else:
+        for heading, failures in (
+            ("NOT POSSIBLE BECAUSE", refused),
+            ("OUTCOME UNKNOWN BECAUSE", unknown),
+        ):
+            if failures:
+                output.table(("NODE", heading), list(failures.items()), "")
+    changed = counted(len(nodes) - len(refused) - len(unknown), "node")
     output.note("nothing was changed" if is_dry_run else f"{changed} changed")
+    if unknown:
+        raise ClientError(
+            f"it is unknown whether {len(unknown)} of {counted(len(nodes), 'node')} changed",
+            "repeat the command, which is safe for nodes that have changed",
+        )
     if refused:
         raise ClientError(
             f"{len(refused)} of {counted(len(nodes), 'node')} cannot be changed",

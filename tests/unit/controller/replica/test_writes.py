@@ -438,8 +438,9 @@ async def test_write_passed_on_with_unknown_outcome_is_never_made_here_instead(
         await bench.writer.execute(call)
     bench.link.up, bench.link.failure = set(), None
 
-    with pytest.raises(AuthorityError, match="passed on to edge-a1-control"):
+    with pytest.raises(ServiceError, match="forwarded to edge-a1-control") as retry:
         await bench.writer.execute(call)
+    assert (retry.value.code, retry.value.reason) == (grpc.StatusCode.UNAVAILABLE, OUTCOME_UNKNOWN)
     assert bench.versions("edge-a1") == []
     other = await bench.receipt(bench.call(domain="edge-a1", request_id="r2"))
     assert other.unconfirmed
@@ -479,9 +480,9 @@ async def test_try_that_did_not_arrive_says_nothing_of_an_earlier_one(bench: Ben
         await bench.writer.execute(call)
     for failure in (NoRoute("edge-a1-control", "between"), NOT_SENT):
         bench.link.failure = failure
-        with pytest.raises((AuthorityError, ServiceError)):
+        with pytest.raises(ServiceError):
             await bench.writer.execute(call)
     bench.link.up = set()
-    with pytest.raises(AuthorityError, match="may have been executed there"):
+    with pytest.raises(ServiceError, match="may have been executed there"):
         await bench.writer.execute(call)
     assert bench.versions("edge-a1") == []

@@ -1,0 +1,72 @@
+"""A request that fails after part of it was committed never claims that nothing was changed."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+import pytest
+
+from controller.eventlog.errors import LogUnavailable
+from controller.pki.key_sharing import KeySharing
+from controller.replica.writes import WriteCall, Writer
+from controller.sync.bundle.importing import Importer
+from souverix.cli.exit_codes import ExitCode
+from souverix.dial.status import reason_of
+from souverix.v1.node_pb2 import BatchCreateNodesRequest, CreateNodeRequest
+from souverix.v1.signing_key_pb2 import RotateSigningKeyRequest
+from tests.fleet.fleet import ROOT, Fleet
+
+
+def failure_reason(method: Any, request: Any) -> str:
+    with pytest.raises(grpc.RpcError) as failure:
+        method(request)
+    return reason_of(failure.value)
+
+
+def test_a_batch_whose_second_domain_cannot_be_committed(fleet: Fleet) -> None:
+    fleet.add_controller("zone")
+    items = [CreateNodeRequest(node_id=f"in-{each}", domain=each) for each in (ROOT, "zone")]
+    execute = Writer.execute
+
+    async def fail_in_zone(writer: Writer, call: WriteCall) -> Any:
+        if call.domain == "zone":
+            raise LogUnavailable("the disk is full")
+        return await execute(writer, call)
+
+    with patch.object(Writer, "execute", fail_in_zone):
+        reason = failure_reason(
+            fleet.root.api.BatchCreateNodes, BatchCreateNodesRequest(items=items)
+        )
+
+    fleet.advance(seconds=1)
+    assert (reason, fleet.root.node_ids()) == ("OUTCOME_UNKNOWN", ["in-global"])
+
+
+def test_a_key_rotation_that_fails_after_its_commit(fleet: Fleet) -> None:
+    with patch.object(KeySharing, "settle", side_effect=LogUnavailable("no quorum")):
+        reason = failure_reason(fleet.root.api.RotateSigningKey, RotateSigningKeyRequest())
+
+    assert reason == "OUTCOME_UNKNOWN"
+
+
+def test_a_bundle_import_that_fails_while_it_applies_events(fleet: Fleet) -> None:
+    island = fleet.add_air_gapped_controller("island")
+
+    with patch.object(Importer, "_propose", side_effect=LogUnavailable("the disk is full")):
+        output = fleet.root.send_bundle(island, code=ExitCode.UNAVAILABLE)
+
+    assert "reason: OUTCOME_UNKNOWN" in output.err
+
+
+def test_a_bulk_change_separates_unknown_outcomes_from_rejections(fleet: Fleet) -> None:
+    fleet.add_node("edge-1")
+
+    with patch.object(Writer, "_receipt", side_effect=RuntimeError("broken")):
+        output = fleet.root.ctl(
+            "set lifecycle quarantine --domain global --reason test --exit-condition test --yes -o json",
+            code=ExitCode.FAILED,
+        )
+
+    assert (output.json["refused"], output.json["outcomeUnknown"]) == ({}, ["edge-1"])
