@@ -64,6 +64,11 @@ class SigningKeys:
         """Signs with the key in force."""
         return self.current.sign(message)
 
+    def history(self) -> list[Ed25519Signer]:
+        """Returns the active key, followed by the other stored keys from newest to oldest."""
+        stored = reversed(self.store.shared.signing_keys)
+        return [self.current, *(key for key in stored if key.key_id != self.key_id)]
+
     def reload(self) -> None:
         """Reads the operator's files again. Raises `OSError`, `KeyUnreadable`."""
         if self._path is not None:

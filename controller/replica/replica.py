@@ -30,6 +30,7 @@ from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing
 from controller.pki.key_store import KeyStore
+from controller.pki.membership_cipher import MembershipCipher
 from controller.pki.root_of_trust import check_roots, read_root_chain
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
@@ -58,6 +59,7 @@ from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
 from federation.state.moves import PAUSE_REASONS
 from federation.state.state import Applied, State
+from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import event_pb2
 from souverix.tasks import restart_on_failure, spawn
 from souverix.telemetry.port import OFF, Telemetry
@@ -116,6 +118,10 @@ class Replica:
         )
         #: The revoked certificates; follows the log.
         self.revocations = Revocations(self.state, self.steady_clock.now_ms)
+        #: The second copies of membership decisions and revocations; follows the log.
+        self.membership_copies = MembershipCopies(
+            self.state, config.controller.domain, MembershipCipher(self.signer.history)
+        )
         #: Measurements of the links to nodes; empty on a standby.
         self.connectivity = ConnectivityTable(
             config.connectivity, {own.domain: own for own in config.connectivity.domains}
@@ -332,6 +338,7 @@ class Replica:
         self._recent.add(commit, size)
         self.authorizer.note(applied)
         self.revocations.note(applied)
+        self.membership_copies.note(applied)
         self.histories.record_commit(applied)
         self.store.record_commit(applied, log_hash)
         self.changes.publish(applied)

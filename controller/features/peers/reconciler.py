@@ -67,6 +67,7 @@ class FederationReconciler(Reconciler[str]):
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
         self._work: dict[str, Callable[[], Outcome]] = {
             "log set back": self._record_set_back,
+            "membership copies": self._copy_membership,
             "dropped events": self._record_drops,
             "transfers": self._transfer,
             "timestamp caps": self._cap_timestamps,
@@ -93,6 +94,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.confirmations.waiting
             or self.state.reappending.masked
             or timestamp_caps_due(self.state, self._own_domain)
+            or self.replica.membership_copies.has_work()
             or applied.of(AUTHORITY_RELEASE)
         ):
             self.begin()
@@ -158,6 +160,19 @@ class FederationReconciler(Reconciler[str]):
             details={"incarnation": str(identity.incarnation)},
         )
         self.audit(proposal, identity.domain, record)
+
+    def _copy_membership(self) -> Outcome:
+        return self._write_membership if self.replica.membership_copies.has_work() else None
+
+    def _write_membership(self, proposal: Proposal) -> None:
+        for key, write in self.replica.membership_copies.write_due(proposal):
+            record = audit_pb2.AuditRecord(
+                action="membership.reinstated",
+                resource=f"domains/{key.domain}",
+                message="a decision that was lost in a restore was recovered from its second copy",
+                details={"aspect": key.aspect, "subject": key.subject, "author": write.principal},
+            )
+            self.audit(proposal, self._own_domain, record)
 
     def _record_drops(self) -> Outcome:
         if any(drops_due(self.state, self._own_domain)):

@@ -1,0 +1,249 @@
+"""Keeps a second copy of membership decisions and revocations, and reinstates the ones that a restore has lost.
+
+A decision about a domain is stored in that domain's streams, which its siblings never receive. After the parent is
+restored, the only controller that could return a revocation may therefore be the revoked one.
+
+So a controller also writes each decision, encrypted with a key that only it has, into its own domain's control stream.
+Its parent and all its children replicate that stream, and any of them returns it after a restore. They can neither
+read nor forge a copy. When a copy returns without its original, the controller writes the decision again as an
+ordinary fact, so that no other code needs to know about copies.
+
+Only decisions that withdraw trust are reinstated. A lost join is merely reported, because the peer that returned it may
+have missed, or may be withholding, the retirement that followed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+from federation.events.aspects import (
+    AUTHORITY,
+    CERTIFICATE_AUTHORITY,
+    MEMBERSHIP_COPY,
+    RETIREMENT,
+    REVOCATION,
+    STREAM_SEALED,
+)
+from federation.events.causality import covers, has_seen, join
+from federation.events.codec import Write, dot_to_message
+from federation.events.identifiers import Aspect, Key, Lane, Origin, StreamId
+from federation.state.state import Applied, State
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import authority_key
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import authority_pb2
+
+_COPIES = "membership-copies"
+
+#: The copies and the aspects that are copied, each with the collection of its subjects.
+_COLLECTIONS: dict[Aspect, str] = {
+    MEMBERSHIP_COPY: _COPIES,
+    AUTHORITY: "domains",
+    RETIREMENT: "domains",
+    CERTIFICATE_AUTHORITY: "domains",
+    STREAM_SEALED: "controllers",
+    REVOCATION: "revocations",
+}
+
+#: Number of keys that one call examines, so that thousands of revocations do not block the caller.
+BATCH_SIZE = 64
+
+
+class Cipher(Protocol):
+    """Authenticated encryption with keys that only this controller has, and that are part of its backups."""
+
+    def digests(self, name: bytes) -> Iterator[str]:
+        """Yields the keyed digest of `name` for each key, starting with the active one."""
+
+    def encrypt(self, plaintext: bytes) -> bytes:
+        """Encrypts `plaintext` with the active key, hiding its exact length."""
+
+    def decrypt(self, ciphertext: bytes) -> bytes | None:
+        """Returns the plaintext, or None if `ciphertext` was not created with one of the keys."""
+
+
+class Decision(NamedTuple):
+    """A membership decision or a revocation."""
+
+    key: Key
+    write: Write
+
+
+class MembershipCopies:
+    """Tracks what the controller of `own_domain` still has to copy or reinstate. Call `note` after every commit."""
+
+    def __init__(self, state: State, own_domain: str, cipher: Cipher) -> None:
+        self._state = state
+        self._own_domain = own_domain
+        self._cipher = cipher
+        #: False until the first use, because a checkpoint fills the state without any commit.
+        self._is_loaded = False
+        #: The keys that may need a write, as an ordered set.
+        self._pending: dict[Key, None] = {}
+        #: Decisions about domains that are missing from the tree, by the key of their copy.
+        self._orphans: dict[Key, Decision] = {}
+
+    def note(self, applied: Applied) -> None:
+        """Queues the decisions and copies that a commit has changed."""
+        if not self._is_loaded:
+            return
+        keys = applied.of(*_COLLECTIONS)
+        if keys or applied.authority_changed:
+            self._pending.update(dict.fromkeys([*keys, *self._orphans]))
+
+    def has_work(self) -> bool:
+        """Returns whether `write_due` must be called. Until then, the state may trust a revoked controller."""
+        return bool(self._due() or self._pending)
+
+    def write_due(self, proposal: Proposal) -> list[Decision]:
+        """Drafts a batch of copies and lost decisions in `proposal`, and returns the reinstated decisions.
+
+        Raises the errors of `Proposal.write`.
+        """
+        reinstated = []
+        for key, decisions in self._due().items():
+            if proposal.full:
+                break
+            for decision in decisions:
+                if key.aspect == MEMBERSHIP_COPY:
+                    _reinstate(proposal, decision)
+                    reinstated.append(decision)
+                else:
+                    self._copy(proposal, decision)
+        return reinstated
+
+    def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
+        """Returns the records of the domains whose join a restore has lost. Complete once `has_work` is false."""
+        joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
+        records = {record.domain: record for record in map(Write.body, joins)}
+        return [records[d] for d in sorted(records) if not self._state.authority.record_of(d)]
+
+    def _due(self) -> dict[Key, list[Decision]]:
+        """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
+        if not self._is_loaded:
+            self._is_loaded = True
+            self._pending = {
+                Key(domain, subject, aspect): None
+                for aspect, collection in _COLLECTIONS.items()
+                for domain, subject in self._state.subjects_everywhere(collection)
+            }
+        due = {}
+        for key in list(islice(self._pending, BATCH_SIZE)):
+            find = self._lost if key.aspect == MEMBERSHIP_COPY else self._uncopied
+            if decisions := find(key):
+                due[key] = decisions
+            else:
+                del self._pending[key]
+        return due
+
+    def _is_below(self, domain: str) -> bool:
+        return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
+
+    def _copy_keys(self, key: Key, stamp: int = 0) -> Iterator[Key]:
+        """Yields the keys that a decision's copy can have. All authority records of a domain share one copy."""
+        name = f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else stamp}"
+        for digest in self._cipher.digests(name.encode()):
+            yield Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
+
+    # Copying.
+
+    def _uncopied(self, key: Key) -> list[Decision]:
+        """Returns the values of `key` that need a copy.
+
+        Downstream controllers copy their own decisions. Copying them here would let one zone flood its siblings.
+        """
+        if not self._is_below(key.domain):
+            return []
+        state = self._state
+        return [
+            Decision(key, write)
+            for write in state.siblings(key)
+            if write.origin.controller in state.authority.controllers_above(self._own_domain)
+            and _is_decision(write)
+            and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
+        ]
+
+    def _copy(self, proposal: Proposal, decision: Decision) -> None:
+        key, write = decision
+        content = event_pb2.MembershipCopy.Content(
+            domain=key.domain, dot=dot_to_message(write.dot), event=write.raw
+        )
+        proposal.write(
+            *next(self._copy_keys(key, write.stamp)),
+            event_pb2.MembershipCopy(ciphertext=self._cipher.encrypt(content.SerializeToString())),
+            principal=f"controller:{self._state.controller}",
+        )
+
+    # Reinstating.
+
+    def _lost(self, copy: Key) -> list[Decision]:
+        """Returns the decisions to reinstate because of a copy."""
+        self._orphans.pop(copy, None)
+        decision = self._read(copy)
+        if decision is None or _is_void(self._state, decision):
+            return []
+        domain, _, aspect = decision.key
+        if self._state.authority.path_of(domain) is not None:
+            is_due = aspect != AUTHORITY and self._is_below(domain)
+            return [decision] if is_due and _is_lost(self._state, decision) else []
+        self._orphans[copy] = decision
+        # A domain that joined and was retired after the backup returns as retired. This keeps its ID reserved, and
+        # keeps the domain keys that it knew out of use.
+        if aspect == RETIREMENT and (joined := self._lost_join(domain)):
+            return [joined, decision]
+        return []
+
+    def _lost_join(self, domain: str) -> Decision | None:
+        """Returns the copied authority record of an unknown domain, provided that its parent is known."""
+        tree = self._state.authority
+        for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
+            if self._own_domain in (tree.path_of(decision.write.body().parent) or ()):
+                return decision
+        return None
+
+    def _read(self, copy: Key) -> Decision | None:
+        """Decrypts a copy. Returns None if there is none, or if this controller did not create it."""
+        body = copy.read(self._state) if copy.domain == self._own_domain else None
+        plaintext = None if body is None else self._cipher.decrypt(body.ciphertext)
+        if plaintext is None:
+            return None
+        content = event_pb2.MembershipCopy.Content.FromString(plaintext)
+        origin = Origin(content.dot.controller, content.dot.incarnation)
+        write = self._state.decoder.decode_stored(origin, content.dot.sequence, content.event)
+        return write and Decision(Key(content.domain, write.subject, write.aspect), write)
+
+
+def _is_decision(write: Write) -> bool:
+    """Returns whether a write of a copied aspect adds a controller or withdraws trust."""
+    if write.aspect == AUTHORITY:
+        return bool(write.body().controller)
+    return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
+
+
+def _is_void(state: State, decision: Decision) -> bool:
+    """Returns whether a decision was voided when its writer was revoked."""
+    key, write = decision
+    limit = state.limit(StreamId(key.domain, write.origin, Lane.CONTROL))
+    return limit is not None and write.sequence > limit.last
+
+
+def _is_lost(state: State, decision: Decision) -> bool:
+    """Returns whether the state has neither a decision nor a write that supersedes it."""
+    key, write = decision
+    values = state.siblings(key)
+    if any(each.stamp == write.stamp or covers(each.context, write.dot) for each in values):
+        return False
+    # A forged context can supersede this controller's next write in advance. Reinstating would then never end.
+    own = StreamId(key.domain, Origin(state.controller, state.own_incarnation()), Lane.CONTROL)
+    return not any(has_seen(each.context, own.origin, state.received(own) + 1) for each in values)
+
+
+def _reinstate(proposal: Proposal, decision: Decision) -> None:
+    """Drafts a decision with its original author and timestamp, so that it does not override a later one."""
+    key, write = decision
+    context = join([(write.context, write.dot)])
+    proposal.write(
+        *key, write.body(), principal=write.principal, stamp=write.stamp, context=context
+    )

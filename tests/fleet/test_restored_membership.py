@@ -1,0 +1,218 @@
+"""A restored parent recovers retirements and revocations from any honest peer, and siblings cannot read them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
+from tests.process.secret_search import files_with
+
+REASON = "taken-from-the-mast"
+
+
+def retire(fleet: Fleet, at: Controller, zone: Controller) -> None:
+    zone.stop()
+    at.ctl("federation retire", zone.name, "--reason", REASON, "--force", "--yes")
+    fleet.advance(seconds=JOIN_TIME_S)
+
+
+def reconnect(fleet: Fleet, controller: Controller) -> None:
+    fleet.heal(controller)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+
+def is_syncing(fleet: Fleet, parent: Controller, child: Controller) -> bool:
+    """Returns whether a new write of the child takes effect at the parent."""
+    before = len(audit_entries(parent, "CreatePolicy", child.name))
+    create_policy(child, f"{child.name}/p{len(policies(child, child.name))}")
+    fleet.advance(seconds=JOIN_TIME_S)
+    return len(audit_entries(parent, "CreatePolicy", child.name)) > before
+
+
+def enroll_user(fleet: Fleet, at: Controller, name: str) -> None:
+    fleet.ctl("--context", name, "auth", "join", at.create_token("--user", name))
+    fleet.advance(seconds=JOIN_TIME_S)
+
+
+def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out(
+    fleet: Fleet,
+) -> None:
+    root = fleet.root
+    root.ctl("set domain global --drift-correction correct")
+    honest, stolen = fleet.add_controller("honest"), fleet.add_controller("stolen")
+    honest_node, stolen_node = fleet.add_node("edge-1", honest), fleet.add_node("edge-2", stolen)
+    root.ctl("create policy global/base --yes --secret password=-", stdin="first-marker")
+    fleet.advance(seconds=5)
+    backup = root.back_up()
+    retire(fleet, root, stolen)
+    root.ctl("set policy global/base --yes --secret password=-", stdin="second-marker")
+    fleet.advance(seconds=5)
+
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    stolen.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert files_with(honest_node.directory, "second-marker")
+    assert files_with(stolen_node.directory, "first-marker")
+    assert not files_with(stolen_node.directory, "second-marker")
+    assert stolen.attention("DOMAIN_RETIRED")
+    assert len(audit_entries(root, "membership.reinstated")) == 1
+
+
+@pytest.mark.parametrize("source", ["sibling", "parent"])
+@pytest.mark.parametrize("author", ["region", "global"])
+def test_a_refilled_region_drops_the_link_of_a_retired_zone(
+    fleet: Fleet, source: str, author: str
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    honest, stolen = fleet.add_controller("honest", region), fleet.add_controller("stolen", region)
+    if author == "global":
+        fleet.root.ctl("federation transfer-authority region --to global-control --reason test")
+        fleet.advance(seconds=JOIN_TIME_S)
+    backup = region.back_up()
+    retire(fleet, fleet.root, stolen)
+    fleet.partition(region)
+    fleet.partition(honest)
+    region.restore(backup)
+    stolen.start()
+    fleet.advance(seconds=JOIN_TIME_S)
+    assert is_syncing(fleet, region, stolen)
+
+    reconnect(fleet, honest if source == "sibling" else region)
+
+    assert not is_syncing(fleet, region, stolen)
+    assert REASON in region.ctl("get domains --retired").out
+
+
+def test_a_bundle_returns_a_retirement(fleet: Fleet) -> None:
+    root = fleet.root
+    honest, stolen = map(fleet.add_air_gapped_controller, ("honest", "stolen"))
+    root.send_bundle(stolen)
+    backup = root.back_up()
+    retire(fleet, root, stolen)
+    root.send_bundle(honest)
+    root.restore(backup)
+    stolen.start()
+    stolen.send_bundle(root)
+
+    root.send_bundle(honest)
+    honest.send_bundle(root)
+    fleet.advance(seconds=1)
+
+    assert REASON in stolen.send_bundle(root, code=4).err
+
+
+def test_a_zone_that_joined_and_was_retired_after_the_backup_stays_retired(fleet: Fleet) -> None:
+    root = fleet.root
+    fleet.add_controller("honest")
+    backup = root.back_up()
+    stolen = fleet.add_controller("stolen")
+    retire(fleet, root, stolen)
+
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    stolen.start()
+    fleet.advance(seconds=10)
+
+    assert REASON in root.ctl("get domains --retired").out
+    assert stolen.attention("DOMAIN_RETIRED")
+
+
+def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
+    root = fleet.root
+    fleet.add_controller("zone")
+    fleet.add_controller("region", level="regional")
+    backup = root.back_up()
+    root.ctl("federation move zone --below region --as successor")
+    fleet.advance(seconds=JOIN_TIME_S)
+
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    domains = root.ctl("get domains -o json").json["domains"]
+    assert {each["id"] for each in domains} == {"global", "region", "successor"}
+
+
+def test_a_controller_revocation_is_recovered_and_voids_the_writes_of_the_thief(
+    fleet: Fleet,
+) -> None:
+    root = fleet.root
+    honest, stolen = fleet.add_controller("honest"), fleet.add_controller("stolen")
+    create_policy(stolen, "stolen/legitimate", durable_at="global")
+    backup = root.back_up()
+    fleet.partition(stolen)
+    root.ctl("federation revoke-controller stolen-control --reason", REASON)
+    fleet.advance(seconds=JOIN_TIME_S)
+    fleet.partition(honest)
+    root.restore(backup)
+    create_policy(stolen, "stolen/backdoor")
+    reconnect(fleet, stolen)
+    assert "backdoor" in policies(root, "stolen")
+
+    reconnect(fleet, honest)
+
+    assert policies(root, "stolen").keys() == {"legitimate"}
+
+
+def test_certificate_revocations_are_recovered_after_a_key_rotation_and_a_second_restore(
+    fleet: Fleet,
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_controller("honest")
+    enroll_user(fleet, zone, "bob")
+    enroll_user(fleet, root, "carol")
+    node = fleet.add_node("edge-1", zone)
+    root.ctl("federation rotate-key")
+    backup = root.back_up()
+    fleet.partition(zone)
+    root.ctl("pki revoke --domain zone --reason lost --certificate", fleet.credentials_of("bob"))
+    root.ctl("pki revoke user:carol --reason lost")
+    root.ctl("pki revoke node:edge-1 --domain zone --reason lost")
+    fleet.advance(seconds=JOIN_TIME_S)
+
+    for _ in range(2):
+        root.restore(backup)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        for user in ("bob", "carol"):
+            assert "by user:alice: lost" in root.ctl("auth whoami", user=user, code=5).err
+
+    assert "was revoked" not in node.log
+    reconnect(fleet, zone)
+    assert "was revoked" in node.log
+    assert_log_verifies(zone)
+
+
+def test_a_stolen_ca_stays_withdrawn(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_controller("honest")
+    enroll_user(fleet, zone, "thief")
+    backup = root.back_up()
+    root.ctl(f"pki rotation start zone --stolen-since {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")
+    fleet.advance(seconds=JOIN_TIME_S)
+    zone.stop()
+
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert "was stolen" in root.ctl("auth whoami", user="thief", code=5).err
+
+
+def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> None:
+    root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
+    zone = fleet.add_controller("hidden-zone")
+    root.send_bundle(sibling)
+    sibling.send_bundle(root)
+
+    root.ctl("pki revoke user:hidden-user --domain hidden-zone --reason", REASON)
+    root.ctl("federation revoke-controller hidden-zone-control --reason", REASON)
+    retire(fleet, root, zone)
+
+    bundle = root.export_bundle(sibling)[0].parent
+    assert files_with(bundle, "membership-copies/")
+    for private in ("hidden-zone", "hidden-user", REASON):
+        assert files_with(root.data_dir, private)
+        assert not files_with(bundle, private)

@@ -1,0 +1,181 @@
+"""Second copies of membership decisions: what is copied, what is reinstated, and what a hostile child can do."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.pki.membership_cipher import MembershipCipher
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import MEMBERSHIP_COPY, REVOCATION
+from federation.events.causality import Context
+from federation.events.identifiers import Dot, Key, Origin
+from federation.state.retirement import retirement_key
+from federation.writes.membership_copies import BATCH_SIZE, MembershipCopies
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import authority_pb2, revocation_pb2
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+
+
+def reconcile(at: MemoryController, *former_keys: Ed25519Signer) -> MembershipCopies:
+    cipher = MembershipCipher(lambda: [at.signer, *former_keys])
+    copies = MembershipCopies(at.state, at.identity.domain, cipher)
+    for _ in range(20):
+        if not copies.has_work():
+            return copies
+        at.submit(copies.write_due)
+    raise AssertionError("the work does not end")
+
+
+def restore(at: MemoryController, offset: int) -> None:
+    """Restores a controller, and refills it with what any child has: the streams of its own domain."""
+    runs = [run for commit in at.commits[offset:] for run in commit.runs]
+    at.set_back(offset)
+    at.go_on_after(at.identity.incarnation)
+    for run in runs:
+        if run.stream.domain == at.identity.domain:
+            at.receive("sibling-control", run)
+
+
+def retire(at: MemoryController, domain: str) -> None:
+    retirement = authority_pb2.Retirement(domain=domain)
+    at.submit(lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice"))
+
+
+def revoke(at: MemoryController, name: str, reason: str = "", seen: Context | None = None) -> Key:
+    key = Key("zone", f"revocations/{name}", REVOCATION)
+    spec = revocation_pb2.RevocationSpec(reason=reason)
+    at.submit(lambda p: p.write(*key, spec, principal="user:alice", context=seen))
+    return key
+
+
+def copies_at(at: MemoryController) -> list[event_pb2.MembershipCopy]:
+    keys = at.state.subjects_everywhere("membership-copies")
+    return [Key(*key, MEMBERSHIP_COPY).require(at.state) for key in keys]
+
+
+@pytest.fixture
+def root() -> MemoryController:
+    return root_controller()
+
+
+@pytest.fixture
+def zone(root: MemoryController) -> MemoryController:
+    zone = controller_below(root, "zone-control", "zone")
+    reconcile(root)
+    return zone
+
+
+def test_a_lost_join_is_listed_but_not_reinstated(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    restore(root, 1)
+
+    assert [record.controller for record in reconcile(root).lost_members()] == [zone.name]
+    assert root.state.authority.record_of("zone") is None
+
+
+@pytest.mark.usefixtures("zone")
+def test_many_revocations_are_copied_once_and_reinstated_after_a_key_rotation(
+    root: MemoryController,
+) -> None:
+    backup, former_key = len(root.commits), root.signer
+    keys = [revoke(root, f"serial-{number}") for number in range(2 * BATCH_SIZE)]
+    reconcile(root)
+    root.rotate_key()
+    restore(root, backup)
+
+    reconcile(root, former_key)
+    reconcile(root, former_key)
+
+    assert all(len(root.state.siblings(key)) == 1 for key in keys)
+    assert len(copies_at(root)) == len(keys) + 1
+    assert len({len(copy.ciphertext) for copy in copies_at(root)}) == 1
+
+
+@pytest.mark.usefixtures("zone")
+def test_a_reinstated_decision_does_not_override_a_later_one(root: MemoryController) -> None:
+    backup = len(root.commits)
+    revoke(root, "bob", "earlier")
+    reconcile(root)
+    restore(root, backup)
+    key = revoke(root, "bob", "later")
+
+    reconcile(root)
+
+    assert len(root.state.siblings(key)) == 2
+    assert key.require(root.state).reason == "later"
+
+
+def test_the_decisions_of_a_child_are_not_sent_to_its_siblings(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    before = copies_at(root)
+    revoke(zone, "bob")
+    root.receive_from(zone)
+
+    reconcile(root)
+
+    assert copies_at(root) == before
+
+
+@pytest.mark.parametrize("domain", [ROOT, "zone"])
+def test_a_child_cannot_forge_a_copy(
+    root: MemoryController, zone: MemoryController, domain: str
+) -> None:
+    controller_below(root, "victim-control", "victim")
+    event = event_pb2.Event(subject="domains/victim", retirement={"domain": "victim"})
+    content = event_pb2.MembershipCopy.Content(
+        domain="victim",
+        dot={"controller": root.name, "incarnation": 1, "sequence": 9},
+        event=event.SerializeToString(),
+    )
+
+    def write_copy(writer: MemoryController, domain: str, key: Ed25519Signer) -> None:
+        ciphertext = MembershipCipher(lambda: [key]).encrypt(content.SerializeToString())
+        copy = event_pb2.MembershipCopy(ciphertext=ciphertext)
+        subject = "membership-copies/0"
+        writer.submit(lambda p: p.write(domain, subject, MEMBERSHIP_COPY, copy, principal=""))
+        root.receive_from(writer)
+        reconcile(root)
+
+    # A copy needs both the parent's signature and the parent's encryption.
+    write_copy(zone, domain, root.signer)
+    write_copy(root, ROOT, zone.signer)
+    assert not root.state.authority.retired
+
+    write_copy(root, ROOT, root.signer)
+    assert "victim" in root.state.authority.retired
+
+
+def test_a_forged_context_does_not_cause_endless_writes(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    backup = len(root.commits)
+    revoke(root, "bob")
+    reconcile(root)
+    restore(root, backup)
+    revoke(zone, "bob", seen=(Dot(Origin(root.name, 2), 10**9),))
+    root.receive_from(zone)
+    before = len(root.commits)
+
+    reconcile(root)
+
+    assert len(root.commits) <= before + 1
+
+
+def test_a_voided_decision_is_not_reinstated(root: MemoryController) -> None:
+    region = controller_below(root, "region-control", "region")
+    zone = controller_below(region, "zone-control", "zone")
+    controller_below(zone, "site-control", "site")
+    region.receive_from(zone)
+    root.receive_from(region)
+    retire(region, "site")
+    zone.receive_from(region)
+    reconcile(zone)
+    assert "site" in zone.state.authority.retired
+
+    root.expel(region.name)
+    zone.receive_from(root)
+    reconcile(zone)
+
+    assert "site" not in zone.state.authority.retired
