@@ -72,6 +72,12 @@ class AutonomyLacking(WrongState):
     reason = "AUTONOMY_LACKING"
 
 
+class InRecoveryMode(WrongState):
+    """The controller was restored, and the membership of its subtree is not confirmed yet."""
+
+    reason = "RECOVERY_MODE"
+
+
 class NotVerified(WrongState):
     """The artifact to run is not verified. Sign it, trust its signer, or relax the policy."""
 

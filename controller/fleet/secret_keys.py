@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.set_back import latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key
 from federation.state.state import State
@@ -35,6 +36,23 @@ def exclusions(state: State, domain: str) -> dict[str, int]:
     }
 
 
+def key_epoch(state: State, domain: str) -> int:
+    """Returns the epoch that a domain's key must have. It increases when the key is replaced after a restore."""
+    record = latest_record(state, key_holder_domain(state, domain))
+    return record.key_epoch if record is not None else 0
+
+
+def key_holder_domain(state: State, domain: str) -> str:
+    """Returns the domain of the controller that creates the key of `domain`. Empty: it is not known."""
+    return state.authority.domain_served_by(delivering_controller(state.authority, domain)) or ""
+
+
+def replaced_key_names(state: State, domain: str) -> set[str]:
+    """Returns the names of a domain's keys that were ever replaced."""
+    writes = state.siblings(published_key(domain))
+    return {name for write in writes for name in write.body().earlier_names}
+
+
 def present_key(state: State, domain: str) -> SecretKey | None:
     """Returns the key of a domain, or None unless its own controller has published it after all known exclusions."""
     write = state.winner(published_key(domain))
@@ -45,6 +63,7 @@ def present_key(state: State, domain: str) -> SecretKey | None:
         controller == delivering_controller(state.authority, domain)
         and incarnation > state.validity.bounds.sealed_incarnation(controller)
         and key.generation >= sum(exclusions(state, domain).values())
+        and key.epoch >= key_epoch(state, domain)
     )
     return key if is_present else None
 

@@ -6,8 +6,11 @@ again. So the record counts repeats, and the controller waits longer after each 
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from controller.fleet.facts import Facts, authority_in, state_of
 from federation.events.aspects import LOG_SET_BACK
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Identity, Key
@@ -35,26 +38,49 @@ def key_of(domain: str, controller: str) -> Key[facts_pb2.LogSetBack]:
     return Key(domain, f"controllers/{controller}", LOG_SET_BACK)
 
 
-def is_unrecorded(state: State, identity: Identity) -> bool:
+def latest_record(facts: Facts, domain: str) -> facts_pb2.LogSetBack | None:
+    """Returns the record of the latest restore of a domain's controller, or None.
+
+    A record that was refilled from a peer is concurrent with the current one. The incarnation decides between them,
+    because the clock of a restored host may be wrong. The highest key epoch applies.
+    """
+    authority = authority_in(facts).records.get(domain)
+    writes = facts.siblings(key_of(domain, authority.controller)) if authority else ()
+    if not writes:
+        return None
+    records = [write.body() for write in writes]
+    latest = deepcopy(max(records, key=lambda record: record.incarnation))
+    latest.key_epoch = max(record.key_epoch for record in records)
+    return latest
+
+
+def restored_incarnation(facts: Facts, domain: str) -> int:
+    """Returns the incarnation that the latest recorded restore of a domain's controller started, or 0."""
+    record = latest_record(facts, domain)
+    return record.incarnation if record is not None else 0
+
+
+def is_unrecorded(facts: Facts, identity: Identity) -> bool:
     """Returns whether a controller writes under a later incarnation and its log does not say why."""
-    sealed = state.validity.bounds.sealed_incarnation(identity.controller)
-    record = state.winner(key_of(identity.domain, identity.controller))
-    recorded_incarnation = max(
-        1, sealed + 1, record.body().incarnation if record is not None else 0
-    )
+    state = state_of(facts)
+    if identity.incarnation <= state.validity.bounds.sealed_incarnation(identity.controller) + 1:
+        return False
+    writes = facts.siblings(key_of(identity.domain, identity.controller))
     is_in_tree = state.authority.path_of(identity.domain) is not None
-    return is_in_tree and identity.incarnation > recorded_incarnation
+    return is_in_tree and all(write.body().incarnation < identity.incarnation for write in writes)
 
 
-def record_of(
-    state: State, key: Key[facts_pb2.LogSetBack], incarnation: int, now_ms: int
-) -> facts_pb2.LogSetBack:
-    """Returns the next record, for a controller that continues under another incarnation."""
+def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts_pb2.LogSetBack:
+    """Returns the next record, for a domain's controller that continues under another incarnation."""
     record = facts_pb2.LogSetBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
-    previous = state.winner(key)
-    if previous is not None and now_ms - previous.body().time.ToMilliseconds() < REPEAT_WINDOW_MS:
-        record.repeats = previous.body().repeats + 1
+    record.start_time.CopyFrom(record.time)
+    if (previous := latest_record(facts, domain)) is not None:
+        record.key_epoch = previous.key_epoch
+        if not previous.HasField("end_time"):
+            record.start_time.CopyFrom(previous.start_time)
+        if now_ms - previous.time.ToMilliseconds() < REPEAT_WINDOW_MS:
+            record.repeats = previous.repeats + 1
     return record
 
 

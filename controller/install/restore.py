@@ -35,6 +35,7 @@ from controller.features.backup.restoring import (
     restore_moves,
     summary,
 )
+from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.install.host import (
     DATA_ROOT,
     let_service_read,
@@ -157,6 +158,12 @@ def _print_restored(restored: Restored, config: ControllerConfig) -> None:
     else:
         click.echo(
             "restored; the controller will fetch from its peers what it wrote after the backup"
+        )
+        catch_up = "it has caught up with its parent, or " if config.parent else ""
+        click.echo(
+            "existing join tokens are no longer valid\n"
+            "if the controller has children, it starts in recovery mode, and rejects new domain secrets and new "
+            f"controllers until {catch_up}you confirm the membership. Review it with:\n  {PREVIEW_COMMAND}"
         )
     if config.log.member_address and not restored.later_commits:
         click.echo(

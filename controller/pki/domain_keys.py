@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controller.config.sections import ControllerSection
-from controller.fleet.secret_keys import exclusions, wrapped_key
+from controller.fleet.secret_keys import exclusions, key_epoch, replaced_key_names, wrapped_key
 from controller.pki.key_store import KeyStore
 from federation.state.state import State
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
@@ -50,16 +50,22 @@ class DomainKeys:
     def public(self, domain: str) -> SecretKey:
         """Returns the key that a domain must have now, not yet confirmed. The `seed_entry` must exist.
 
-        It depends on who is excluded, so none of them ever had it, even if the log was set back.
+        It depends on who is excluded, so none of them ever had it. A restored log may have forgotten an exclusion,
+        so a key that is known to have been replaced is never used again.
         """
-        seed, excluded = (
-            self._store.shared.entries[self.seed_entry],
-            exclusions(self._state, domain),
-        )
-        salt = hashlib.sha256(json.dumps(excluded, sort_keys=True).encode()).hexdigest()[:16]
-        key = _derived(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
+        seed, state = self._store.shared.entries[self.seed_entry], self._state
+        excluded, epoch = exclusions(state, domain), key_epoch(state, domain)
+        replaced = replaced_key_names(state, domain)
+        salt = json.dumps([excluded, epoch], sort_keys=True)
+        while True:
+            salt = hashlib.sha256(salt.encode()).hexdigest()[:16]
+            key = _derived(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
+            name = f"{domain}/{salt}/{key_id_of(key)}"
+            if name not in replaced:
+                break
         return SecretKey(
-            name=f"{domain}/{salt}/{key_id_of(key)}",
+            name=name,
+            epoch=epoch,
             key={"public_key": key.public_bytes_raw()},
             controller_key=_derived(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
             generation=sum(excluded.values()),

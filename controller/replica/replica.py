@@ -22,6 +22,7 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import EMPTY_HASH, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
 from controller.eventlog.witness import Continuity
+from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.rollout.release_review import ReleaseReview
@@ -48,7 +49,13 @@ from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, candidate_of
 from controller.replica.log_freshness import LogFreshness
-from controller.replica.retrying_commits import RETRY_S, LeaderTask, reappend_all, run_with_retries
+from controller.replica.retrying_commits import (
+    RETRY_S,
+    LeaderTask,
+    reappend_all,
+    record_restore,
+    run_with_retries,
+)
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
@@ -185,6 +192,16 @@ class Replica:
     def is_leader(self) -> bool:
         """Whether this replica may write now, as far as it knows."""
         return self._journal is not None and self.lease_valid()
+
+    @property
+    def identity(self) -> Identity:
+        """The controller, its domain, and the incarnation under which this replica writes."""
+        return Identity(self.config.controller.id, self.config.controller.domain, self.incarnation)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the controller is in recovery mode after a restore (see `controller.fleet.recovery`)."""
+        return recovery.is_recovering(self.state, self.identity)
 
     @property
     def log_storage(self) -> LogStorage | None:
@@ -379,7 +396,14 @@ class Replica:
         )
         await asyncio.sleep(pause_s(self.state, key_of(identity.domain, identity.id)))
         await asyncio.to_thread(self._incarnation_file.store, incarnation + 1)
-        raise journal.give_up(RebuildRequired(None, own=True))
+        # Another replica may win the next election, and can learn of the rollback only from the log.
+        self.incarnation = max(self.incarnation, incarnation + 1)
+        journal.identity = self.identity
+        try:
+            await record_restore(self.state, journal)
+        finally:
+            closed = journal.give_up(RebuildRequired(None, own=True))
+        raise closed
 
     def follow_keys(self) -> None:
         """Switches to the signing key that is in force according to the log, if this replica has it."""
@@ -437,16 +461,13 @@ class Replica:
             )
             await asyncio.sleep(RETRY_S)
             return
-        identity = Identity(
-            self.config.controller.id, self.config.controller.domain, self.incarnation
-        )
         self._lease = lease
         journal = Journal(
             self.log,
             lease.leadership,
             head,
             self.state,
-            identity,
+            self.identity,
             self.signer,
             self.config.controller.replica,
             lambda applied, commit, size: self._applied(applied, commit, size, journal.head.hash),
@@ -455,7 +476,10 @@ class Replica:
         )
         blocked = self._blocked = self.signing_blocked
         self._blocked_changed.clear()
-        if not blocked and not await reappend_all(self.state, self.log, journal):
+        if not blocked and not (
+            await reappend_all(self.state, self.log, journal)
+            and await record_restore(self.state, journal)
+        ):
             await journal.close()
             return
         self._journal = journal

@@ -20,7 +20,9 @@ from controller.errors.exceptions import (
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
+from controller.fleet import recovery, set_back
 from controller.replica.journal import Journal
+from federation.errors import WrongState
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend
@@ -108,6 +110,19 @@ async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
             await asyncio.sleep(RETRY_S)
         else:
             _log.info("re-appended events", extra={"before_offset": offsets[-1] + 1})
+    return True
+
+
+async def record_restore(state: State, journal: Journal) -> bool:
+    """Commits the record of a detected restore, if the log lacks it. Returns False if the journal cannot write it."""
+    while set_back.is_unrecorded(state, journal.identity):
+        try:
+            await journal.submit(recovery.record_restore)
+        except (JournalError, LogError, WrongState) as error:
+            _log.warning("failed to record the restore", extra={"error": str(error)})
+            if not isinstance(error, LogUnavailable):
+                return False
+            await asyncio.sleep(RETRY_S)
     return True
 
 

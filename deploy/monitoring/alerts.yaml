@@ -74,6 +74,14 @@ groups:
           summary: "A controller has another history than its peers ({{ $labels.souverix_attention_kind }})"
           description: "See what it is: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
 
+      - alert: SouverixRecoveryMode
+        expr: max(souverix_attention_items{souverix_attention_kind="recovery-mode"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A restored controller is waiting for its membership to be confirmed"
+          description: "See which: souverixctl get attention --kind recovery-mode"
+
       - alert: SouverixEventsLost
         expr: max(souverix_attention_items{souverix_attention_kind="events-dropped"}) > 0
         for: 30m

@@ -103,6 +103,19 @@ tests:
       - eval_time: 49h
         alertname: SouverixControllerDown
         exp_alerts: []
+  # A region that catches up with its parent pages nobody. A controller that stays in recovery mode does.
+  - interval: 1m
+    input_series:
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="recovery-mode"}'
+        values: 1x2 0x10 1x10
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="SouverixRecoveryMode", alertstate="firing"}[1h])
+        eval_time: 13m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="SouverixRecoveryMode", alertstate="firing"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{}', value: 1}
   # A restore that went well raises no alert. Later, a copy of the controller sets its log back again and again.
   - interval: 1m
     input_series:

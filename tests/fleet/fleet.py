@@ -199,6 +199,12 @@ class Controller(Host):
         self.start()
         return output
 
+    def confirm_membership(self, *options: object, code: int = 0) -> Output:
+        """Runs `souverixctl federation confirm-membership`, which ends recovery mode."""
+        return self.ctl(
+            "federation confirm-membership --reason reviewed --yes", *options, code=code
+        )
+
     def export_bundle(self, to: Controller, *options: object) -> list[Path]:
         """Runs `souverixctl bundle export` for a peer, and returns the bundle's files."""
         directory = Path(tempfile.mkdtemp(prefix="bundle-", dir=self._fleet.directory))

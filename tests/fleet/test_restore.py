@@ -138,6 +138,10 @@ def test_a_restored_air_gapped_zone_recovers_through_bundles(fleet: Fleet) -> No
     root.send_bundle(island, "--full")
     fleet.advance(seconds=5)
     island.send_bundle(root)
+    # The root answers the island's recovery, and the island reports its end.
+    for source, target in ((root, island), (island, root)):
+        fleet.advance(seconds=1)
+        source.send_bundle(target)
 
     for controller in (root, island):
         assert policies(controller, "island") == {"old": "v1", "forgotten": "v1", "new": "v1"}

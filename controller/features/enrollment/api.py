@@ -23,6 +23,7 @@ from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
 from controller.fleet.enrollment.stages import Step, stage_at
 from controller.fleet.facts import Facts, domains_of, timestamp
 from controller.fleet.resource import ResourceKind
+from controller.fleet.set_back import restored_incarnation
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, why_taken
@@ -184,6 +185,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 needs_role=authorizer.enforced
                 and authorizer.allows(role_for(spec), caller, domain),
                 create_groups=caller.groups,
+                incarnation=restored_incarnation(context.proposal, domain),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
             context.write(domain, subject, JOIN_TOKEN, record)
@@ -239,6 +241,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         if resource.domain == self._own_domain and is_orphaned(
             self._replica.authorizer, record, resource.domain
         ):
+            resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
+        is_open = resource.state == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
+        if is_open and record.incarnation < restored_incarnation(facts, resource.domain):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         resource.use_count = tokens.use_count(record)
 

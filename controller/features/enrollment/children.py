@@ -10,6 +10,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.renewal import key_in
+from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
@@ -57,7 +58,10 @@ class ChildAdmission:
     async def admit(
         self, request: join_pb2.JoinControllerRequest, source: str
     ) -> join_pb2.JoinControllerResponse:
-        """Returns what the child needs to start. Raises `EnrollmentRefused`, `InvalidField`, journal errors."""
+        """Returns what the child needs to start.
+
+        Raises `EnrollmentRefused`, `InRecoveryMode`, `InvalidField` and journal errors.
+        """
         presented, key = tokens.read(request.token), key_in(request.request)
         check_public_key("signing_key", request.signing_key)
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
@@ -81,6 +85,7 @@ class ChildAdmission:
         )
 
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
+            recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
             record, is_repeat = tokens.redeem(
                 proposal, presented, self._own_domain, _KIND, key_hash, proposal.wall_ms
             )

@@ -24,7 +24,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
 from controller.features.enrollment.children import ChildAdmission
-from controller.features.enrollment.makers import check_maker
+from controller.features.enrollment.makers import check_not_lapsed
 from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.postponing import check_can_create_nodes
 from controller.features.enrollment.renewal import Renewals, key_in
@@ -116,7 +116,7 @@ class JoinService(Part):
     ) -> join_pb2.EnrollResponse:
         """Enrolls a machine, or puts it into the queue for approval."""
         with self._attempt(caller):
-            check_maker(self._replica, request.token)
+            check_not_lapsed(self._replica, request.token)
             presented = tokens.read(request.token)
             node = check_id(request.node, "node")
             key = key_in(request.request)
@@ -158,7 +158,7 @@ class JoinService(Part):
     ) -> join_pb2.JoinControllerResponse:
         """Makes a controller a child of this one."""
         with self._attempt(caller):
-            check_maker(self._replica, request.token)
+            check_not_lapsed(self._replica, request.token)
             return await self._children.admit(request, caller.source)
 
     async def get_child_link(
@@ -173,7 +173,7 @@ class JoinService(Part):
     ) -> AsyncIterator[join_pb2.JoinReplicaResponse]:
         """Makes a host a replica of this controller."""
         with self._attempt(caller):
-            check_maker(self._replica, request.token)
+            check_not_lapsed(self._replica, request.token)
             async with contextlib.aclosing(self._replicas.admit(request, caller.source)) as replies:
                 async for reply in replies:
                     yield reply
@@ -183,7 +183,7 @@ class JoinService(Part):
     ) -> join_pb2.JoinUserResponse:
         """Gives a person a certificate."""
         with self._attempt(caller):
-            check_maker(self._replica, request.token)
+            check_not_lapsed(self._replica, request.token)
             return join_pb2.JoinUserResponse(issued=await self._users.admit(request, caller.source))
 
     async def begin_recovery(

@@ -1,4 +1,4 @@
-"""A token is good only while its maker has the role that it took to make it."""
+"""A token lapses when its creator loses the required role, or when its controller is restored."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import hmac
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
+from controller.fleet import recovery
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import resource_name
@@ -34,18 +35,21 @@ def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> b
     )
 
 
-def check_maker(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRefused` for a token that is malformed or orphaned."""
+def check_not_lapsed(replica: Replica, token: str) -> None:
+    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than the latest restore."""
     presented, domain = tokens.read(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
-    if (
-        record is not None
-        and hmac.compare_digest(record.secret_hash, presented.secret_hash)
-        and is_orphaned(replica.authorizer, record, domain)
-    ):
-        raise EnrollmentRefused(
-            "JOIN_TOKEN_REVOKED",
-            f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more; ask "
-            "for another",
-            subject=resource_name(domain, presented.subject),
-        )
+    if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
+        return
+    if recovery.predates_restore(replica.state, replica.identity, record.incarnation):
+        # The restored log may have forgotten that the token was used or revoked.
+        cause = f"the token was created before {replica.identity.controller} was restored"
+    elif is_orphaned(replica.authorizer, record, domain):
+        cause = f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more"
+    else:
+        return
+    raise EnrollmentRefused(
+        "JOIN_TOKEN_REVOKED",
+        f"{cause}; ask for another",
+        subject=resource_name(domain, presented.subject),
+    )

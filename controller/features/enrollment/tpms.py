@@ -16,7 +16,7 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
-from controller.features.enrollment.makers import check_maker
+from controller.features.enrollment.makers import check_not_lapsed
 from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.tpm_proofs import Claim
@@ -118,7 +118,7 @@ class TpmEnrollments(Part):
         self._nonces.use(request.nonce, wall_clock_ms())
         said = claim.message
         if said.token:
-            check_maker(self._replica, said.token)
+            check_not_lapsed(self._replica, said.token)
         makers = {}
         for key, offered in zip(claim.endorsement_keys, said.endorsement_keys, strict=True):
             entry = listed(self._state, self._own_domain, key.fingerprint)

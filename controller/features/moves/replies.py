@@ -13,6 +13,7 @@ from controller.features.moves.certificates import (
 from controller.features.moves.obstacles import arrivals, left_behind, obstacles, unable_to_follow
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.features.moves.slices import over_nodes
+from controller.fleet import recovery
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from controller.replica.children import why_successor_taken
@@ -96,6 +97,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
     async def _offer(self, move: DomainMove) -> Answer:
         """Raises `WrongState`, `AuthorityNotHeld`, `TrustError`."""
+        recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
         if taken := why_successor_taken(self.state, move):
             raise WrongState(f"{taken}: cancel the move, and choose another id")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers

@@ -10,6 +10,7 @@ from controller.features.peers.controller_list import ControllerList
 from controller.features.peers.key_rotation import KeyRotation
 from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.reconciler import FederationReconciler
+from controller.features.peers.recovery import MembershipConfirmation, RecoveryReconciler
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
 from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
@@ -34,6 +35,7 @@ def install(host: Host) -> None:
     rotation = KeyRotation(replica)
     host.run_on_leader(rotation, needs_signing_key=False)
     host.run_on_leader(FederationReconciler(replica, links.latest_clock_ms))
+    host.run_on_leader(RecoveryReconciler(replica))
     host.run_on_leader(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
@@ -44,7 +46,14 @@ def install(host: Host) -> None:
     listing = ControllerList(
         replica, links, bundles.ledger, lambda: host.get(LagRecorder).measure()
     )
-    host.serve(controller_pb2, controllers, listing, bundles, UnappliedBatchMethods(replica))
+    host.serve(
+        controller_pb2,
+        controllers,
+        listing,
+        bundles,
+        UnappliedBatchMethods(replica),
+        MembershipConfirmation(replica),
+    )
     host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
 
 

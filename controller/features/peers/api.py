@@ -90,6 +90,7 @@ class ControllerService(Part):
             domain=config.controller.domain,
             incarnation=replica.incarnation,
             leader=replica.is_leader,
+            recovery_mode=replica.is_recovering,
             next_offset=replica.state.next_offset,
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,

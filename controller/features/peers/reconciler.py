@@ -16,7 +16,7 @@ from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
-from federation.events.identifiers import Dot, Identity, Key, Origin
+from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.conflicts import conflict_record, win_reason_of
 from federation.state.state import Applied
@@ -66,7 +66,6 @@ class FederationReconciler(Reconciler[str]):
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
         self._work: dict[str, Callable[[], Outcome]] = {
-            "log set back": self._record_set_back,
             "membership copies": self._copy_membership,
             "dropped events": self._record_drops,
             "transfers": self._transfer,
@@ -141,25 +140,6 @@ class FederationReconciler(Reconciler[str]):
                 return
 
     # A log that was set back.
-
-    def _record_set_back(self) -> Outcome:
-        me = Identity(self.me, self._own_domain, self.replica.incarnation)
-        return self._write_set_back if set_back.is_unrecorded(self.state, me) else None
-
-    def _write_set_back(self, proposal: Proposal) -> None:
-        identity = proposal.identity
-        if not set_back.is_unrecorded(self.state, identity):
-            return
-        key = set_back.key_of(identity.domain, identity.controller)
-        recorded = set_back.record_of(self.state, key, identity.incarnation, proposal.wall_ms)
-        proposal.write(*key, recorded, principal=self.principal)
-        record = audit_pb2.AuditRecord(
-            action="log.set_back",
-            resource=f"controllers/{self.me}",
-            message="the log was set back to an earlier copy, or exchanged; what peers hold of it comes back",
-            details={"incarnation": str(identity.incarnation)},
-        )
-        self.audit(proposal, identity.domain, record)
 
     def _copy_membership(self) -> Outcome:
         return self._write_membership if self.replica.membership_copies.has_work() else None

@@ -84,7 +84,12 @@ class SigningKeyService(Part):
         state, controller = self._state, request.controller
         domain = self._domain_of(request, caller)
         subject = f"controllers/{controller}"
-        positions = await self._positions(domain, request)
+        since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
+        if since_ms is not None and since_ms <= 0:
+            raise InvalidWrite(
+                "void_since is before 1970; leave it out to void nothing that is in effect"
+            )
+        positions = await valid_positions(self._replica, controller, domain, since_ms)
 
         def decide(context: WriteContext) -> None:
             sealed = seal_of(state, controller, domain, positions, request.reason)
@@ -194,35 +199,35 @@ class SigningKeyService(Part):
         self._replica.authorizer.check_domain(method_of(request), caller, served or NOT_KNOWN)
         return domain_below(state, root_of(state, self._own_domain), controller)
 
-    async def _positions(
-        self, domain: str, request: signing_key_pb2.RevokeControllerRequest
-    ) -> dict[StreamId, Position]:
-        """Returns the last event of each stream that stays valid: the last valid one here, or before a given time."""
-        since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
-        if since_ms is not None and since_ms <= 0:
-            raise InvalidWrite(
-                "void_since is before 1970; leave it out to void nothing that is in effect"
-            )
-        positions: dict[StreamId, Position] = {}
-        for stream in streams_below(self._state, request.controller, domain):
-            stream_state = self._state.streams[stream]
-            positions[stream] = position_now(stream_state)
-            if since_ms is not None:
-                before = stream_state.index.last_before(since_ms)
-                if before < positions[stream][0]:
-                    positions[stream] = (before, await self._chain_hash(stream, before))
-        return positions
 
-    async def _chain_hash(self, stream: StreamId, last: int) -> bytes:
-        """Returns the chain hash after the last event of a run, read from the log. Raises `LogError`."""
-        if last == 0:
-            return b""
-        offset = self._state.streams[stream].index.offset_of(last)
-        commits = await self._replica.read_commits(offset, 1) if offset is not None else []
-        for run in commits[0].runs if commits else ():
-            if run.seal.sequence == last and stream_from_message(run.stream) == stream:
-                return run.seal.chain_hash
-        raise LogError(f"event {last} of {stream} is not where the index says")
+async def valid_positions(
+    replica: Replica, controller: str, domain: str, void_since_ms: int | None
+) -> dict[StreamId, Position]:
+    """Returns the last event of each stream that stays valid when `controller`, which serves `domain`, is revoked.
+
+    That is the last valid event here, or the last one that arrived before `void_since_ms`. Raises `LogError`.
+    """
+    positions: dict[StreamId, Position] = {}
+    for stream in streams_below(replica.state, controller, domain):
+        stream_state = replica.state.streams[stream]
+        positions[stream] = position_now(stream_state)
+        if void_since_ms is not None:
+            before = stream_state.index.last_before(void_since_ms)
+            if before < positions[stream][0]:
+                positions[stream] = (before, await _chain_hash(replica, stream, before))
+    return positions
+
+
+async def _chain_hash(replica: Replica, stream: StreamId, last: int) -> bytes:
+    """Returns the chain hash after the last event of a run, read from the log. Raises `LogError`."""
+    if last == 0:
+        return b""
+    offset = replica.state.streams[stream].index.offset_of(last)
+    commits = await replica.read_commits(offset, 1) if offset is not None else []
+    for run in commits[0].runs if commits else ():
+        if run.seal.sequence == last and stream_from_message(run.stream) == stream:
+            return run.seal.chain_hash
+    raise LogError(f"event {last} of {stream} is not where the index says")
 
 
 def _write_grant(context: WriteContext, grant: facts_pb2.KeyGrant) -> None:

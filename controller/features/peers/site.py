@@ -23,7 +23,10 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
     )
     nearest = min(tops, key=lambda each: not table.is_within(each, own), default="")
     site = controller_pb2.GetSiteResponse(
-        domain=own, visible_domains=tops, home_domain=own if own in seen else nearest
+        domain=own,
+        visible_domains=tops,
+        home_domain=own if own in seen else nearest,
+        recovery_mode=replica.is_recovering,
     )
     record = table.records.get(own)
     if record is None or not record.parent:

@@ -34,7 +34,7 @@ from controller.pki.key_store import AUTHORITY, authority_pem
 from controller.replica.journal import Journal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import CERTIFICATE_AUTHORITY, TRUST_REPORT
+from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_SET_BACK, TRUST_REPORT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
@@ -82,8 +82,8 @@ class RotationReconciler(Reconciler[str]):
         )
 
     def note(self, applied: Applied) -> None:
-        """Adds all work after a change of an authority, and a child after its report."""
-        if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY):
+        """Adds all work after a change of an authority or of recovery mode, and a child after its report."""
+        if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY, LOG_SET_BACK):
             self.begin()
         children = self.state.authority.children_of
         self.queue.add_all(
@@ -202,7 +202,7 @@ class RotationReconciler(Reconciler[str]):
         """Signs a child's new authority, and signs its present ones again if the own authority has another key."""
         trust, own = trust_of(self.state, domain), trust_of(self.state, self._domain)
         authority = issuer.authority()
-        if trust is None or not trust.certificates:
+        if trust is None or not trust.certificates or self.replica.is_recovering:
             return None
         if own is not None and own.is_withdrawn(authority.certificate):
             return None

@@ -9,9 +9,10 @@ from google.protobuf.struct_pb2 import Struct
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.secrets.reconciler import SecretKeyReconciler
+from controller.fleet import recovery
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, resource_name
-from controller.fleet.secret_keys import present_key
+from controller.fleet.secret_keys import key_holder_domain, present_key
 from controller.fleet.supply.admitted_content import parts_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
@@ -37,7 +38,11 @@ class SecretService(Part):
     async def request_secret_key(
         self, request: secret_pb2.RequestSecretKeyRequest, caller: Caller
     ) -> secret_pb2.RequestSecretKeyResponse:
-        """Returns a domain's key, if it is here. Raises `NotFound`, and `OutOfReach` for a domain above."""
+        """Returns a domain's key, if it is here.
+
+        Raises `NotFound`, `OutOfReach` for a domain above, and `InRecoveryMode` if this controller or the key's holder
+        is in recovery mode.
+        """
         state, domain = self._state, check_id(request.domain, "domain")
         check_domain(state, domain)
         controller = delivering_controller(state.authority, domain)
@@ -47,6 +52,9 @@ class SecretService(Part):
                 f"domain {domain} is above this controller; ask {controller} for its key",
                 domain=domain,
             )
+        recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
+        if recovery.recovering_since_ms(state, key_holder_domain(state, domain)) is not None:
+            raise recovery.rejection(controller, "accept new domain secrets")
         key = present_key(state, domain)
         if key is None:
             self._replica.journal()  # A standby refuses.

@@ -13,7 +13,7 @@ from controller.fleet.secret_keys import key_names, present_key, published_key, 
 from controller.pki.domain_keys import DomainKeys, wrapped
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import SECRET_KEY, STREAM_SEALED
+from federation.events.aspects import LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -49,7 +49,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of(STREAM_SEALED):
+        if applied.authority_changed or applied.of(STREAM_SEALED, LOG_SET_BACK):
             self.begin()
         for key in applied.of(SECRET_KEY):
             is_below = self.state.authority.is_within(key.domain, self._domain)
@@ -65,6 +65,8 @@ class SecretKeyReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
+        if self.replica.is_recovering:
+            return None
         tree = self.state.authority
         if key in tree.domains_represented_by(self.me):
             return await self._publish(key)
@@ -105,7 +107,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return None
 
     def _write(self, action: str, fact: Key, name: str, body: Any, proposal: Proposal) -> None:
-        if fact.domain in self.state.authority.records:
+        if fact.domain in self.state.authority.records and not self.replica.is_recovering:
             proposal.write(*fact, body, principal=self.principal)
             record = AuditRecord(
                 action=action, resource=f"domains/{fact.domain}", details={"key": name}

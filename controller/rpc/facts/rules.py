@@ -88,6 +88,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_node,
         purge_checks.check_node,
         secret_checks.check_domains,
+        secret_checks.check_recovery_mode,
         severity_checks.check_versions,
     ),
     PLACEMENT: (
@@ -105,6 +106,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         policy_checks.check_command,
         approval_checks.check_command,
         freeze_checks.check_command,
+        secret_checks.check_recovery_mode,
         severity_checks.check_command,
     ),
     RELATIONSHIP: (fact_checks.check_edge,),
@@ -123,6 +125,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         approval_checks.check_named_policy,
         purge_checks.check_policy,
         secret_checks.check_domains,
+        secret_checks.check_recovery_mode,
         severity_checks.check_versions,
     ),
     ROLLOUT: (
@@ -131,6 +134,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         rollout_checks.check_undo,
         rollout_checks.check_edit,
         secret_checks.check_domains,
+        secret_checks.check_recovery_mode,
         severity_checks.check_versions,
     ),
     ROLLOUT_ORDER: (rollout_checks.check_order,),

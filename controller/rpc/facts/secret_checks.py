@@ -1,9 +1,10 @@
-"""Refuses a domain's secret where no node could read it: a check of `rules.py`."""
+"""Rejects a new domain secret that no node could read, or that a stolen controller might: checks of `rules.py`."""
 
 from __future__ import annotations
 
 from google.protobuf.message import Message
 
+from controller.fleet import recovery
 from controller.rpc.facts.change import FactChange
 from controller.rpc.template_checks import configurations_in
 from federation.errors import InvalidWrite
@@ -25,6 +26,15 @@ def check_domains(change: FactChange) -> None:
                 f"the secret {'.'.join(names)[:80]} is for the nodes of domain {domain}: set it again for {here}",
                 field="configuration",
             )
+
+
+def check_recovery_mode(change: FactChange) -> None:
+    """Raises `InRecoveryMode` for a new domain secret: its key may be one that an excluded controller holds."""
+    identity = change.after.identity
+    if recovery.is_recovering(change.after.state, identity) and any(
+        key_name_of(text) for _, text in _secrets_of(change.new) - _secrets_of(change.old)
+    ):
+        raise recovery.rejection(identity.controller, "accept new domain secrets")
 
 
 def _secrets_of(declared: Message | None) -> set[tuple[Names, str]]:

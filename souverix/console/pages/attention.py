@@ -73,6 +73,7 @@ STEPS = {
     "controller sync debt": _CONTROLLERS,
     "copies missing": _CONTROLLERS,
     "disk full": _CONTROLLERS,
+    "recovery mode": _CONTROLLERS,
     "root superseded": _CONTROLLERS,
     "stream waiting": _CONTROLLERS,
 }

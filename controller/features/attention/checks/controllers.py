@@ -6,6 +6,7 @@ import math
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, domain_check, subject_check
+from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
@@ -135,6 +136,37 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         f"souverixctl get conflicts --domain {domain} --open",
     )
     return CheckResult((condition,), end_ms)
+
+
+RECOVERY_MODE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_RECOVERY_MODE,
+    weight=25,
+    title="{id} is in recovery mode",
+    group="{count} controllers are in recovery mode in {domain}",
+    group_step="get attention --kind recovery-mode --domain {domain}",
+)
+
+
+@domain_check(aspects.LOG_SET_BACK)
+def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
+    """Finds that this controller, or one below it, is in recovery mode."""
+    tree = authority_in(context.facts)
+    since_ms = recovery.recovering_since_ms(context.facts, domain)
+    if since_ms is None or not tree.is_within(domain, context.own_domain):
+        return CheckResult()
+    record = tree.records[domain]
+    catch_up = "it has caught up with its parent, or " if record.parent else ""
+    condition = Condition(
+        RECOVERY_MODE,
+        domain,
+        f"controllers/{record.controller}",
+        Severity.CRITICAL,
+        since_ms,
+        f"{record.controller} was restored, and may trust controllers that were excluded after the backup. It rejects "
+        f"new domain secrets and new controllers until {catch_up}an administrator confirms the membership there",
+        recovery.PREVIEW_COMMAND,
+    )
+    return CheckResult((condition,))
 
 
 EVENTS_DROPPED = AttentionKind(

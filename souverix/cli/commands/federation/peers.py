@@ -19,6 +19,7 @@ from souverix.cli.commands.federation.authority import autonomy, retire, sync_st
 from souverix.cli.commands.federation.controllers import format_lease
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
+from souverix.cli.commands.federation.recovery import confirm_membership
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
 from souverix.cli.output.times import format_time, parse_duration, seconds_of
@@ -246,6 +247,11 @@ def status(session: Session, domain: str) -> None:
         role,
         f"version {controller_status.version or '-'}",
     )
+    if controller_status.recovery_mode:
+        session.output.line(
+            styled("in recovery mode after a restore", "red"),
+            "next: souverixctl federation confirm-membership --dry-run",
+        )
     if controller_status.leader:
         session.output.line(
             f"lease {format_lease(controller_status)}",
@@ -393,4 +399,5 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
 
 group.add_command(transfer)
 group.add_command(retire)
+group.add_command(confirm_membership)
 group.add_command(move)

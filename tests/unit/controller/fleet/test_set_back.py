@@ -19,7 +19,7 @@ def go_on(controller: MemoryController, times: int) -> None:
     """Records so many times that the log was set back."""
     key = set_back.key_of(ROOT, controller.name)
     for incarnation in range(2, 2 + times):
-        record = set_back.record_of(controller.state, key, incarnation, controller.now_ms)
+        record = set_back.record_of(controller.state, ROOT, incarnation, controller.now_ms)
         write = partial(Proposal.write, body=record, principal="controller:root")
         controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))
 

@@ -301,6 +301,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     )
     await check("RegisterChild", "register", key.key_id, domain_id="y", public_key=key.public_key)
     await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
+    await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
     chain = [
         succeed([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())

@@ -1,0 +1,193 @@
+"""Drives recovery mode (`controller.fleet.recovery`): writes its records, and serves ConfirmMembership."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from controller.auth.caller import Caller
+from controller.features.domains.governance import draft_retirement
+from controller.features.peers.signing_keys import valid_positions
+from controller.fleet import recovery, set_back
+from controller.fleet.facts import ETAG_DIGITS
+from controller.fleet.twin.fields import check_id, check_text
+from controller.replica.node_rules import check_etag
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from controller.rpc.writes import write
+from federation.errors import InvalidField, NotFound, WrongState
+from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, STREAM_SEALED
+from federation.events.identifiers import Lane
+from federation.state.state import Applied, State
+from federation.writes.stream_revocation import seal_of
+from souverix.internal.v1.facts_pb2 import StreamSealed
+from souverix.v1 import controller_pb2
+from souverix.v1.controller_pb2 import Member
+
+
+class RecoveryReconciler(Reconciler[str]):
+    """Ends this controller's recovery when it has caught up, and answers restored children. It has a single key."""
+
+    _is_catching_up = False
+
+    def begin(self) -> None:
+        """Queues the work."""
+        self.queue.add(self.me)
+
+    def note(self, applied: Applied) -> None:
+        """Queues the work if a commit may have made a record due."""
+        if (
+            applied.authority_changed
+            or applied.of(LOG_SET_BACK, CATCH_UP_TARGET)
+            or (self._is_catching_up and any(s.lane is Lane.CONTROL for s in applied.streams))
+        ):
+            self.begin()
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        state, identity = self.state, self.replica.identity
+        self._is_catching_up = recovery.open_record(state, identity.domain) is not None
+        return recovery.write_due_records if recovery.has_due_records(state, identity) else None
+
+
+class MembershipConfirmation(Part):
+    """Serves ConfirmMembership on one replica."""
+
+    async def confirm_membership(
+        self, request: controller_pb2.ConfirmMembershipRequest, caller: Caller
+    ) -> controller_pb2.ConfirmMembershipResponse:
+        """Applies an administrator's decisions about the subtree and ends recovery mode, all in one commit.
+
+        The write needs neither the master-of-record nor autonomy, because it exists for a controller that cannot ask
+        its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
+        changed, and `WrongState` if writes are to be voided although no restore was detected.
+        """
+        _check_request(request)
+        replica, domain = self._replica, self._own_domain
+        replica.journal()  # A standby rejects the call.
+        resource = f"domains/{domain}"
+        reason = request.reason or "preview"
+        preview = self._preview()
+        excluded = _find(preview.members, request.exclude, "exclude")
+        for member in preview.members:
+            member.excluded = any(
+                self._state.authority.is_within(member.domain, each.domain) for each in excluded
+            )
+        seals = await self._seals(preview, excluded, reason) if request.void_writes else []
+
+        def decide(context: WriteContext) -> None:
+            check_etag(request.etag or preview.etag, _etag_of(self._members()), "the membership")
+            for each in excluded:
+                draft_retirement(context, each.domain, reason)
+            for seal in seals:
+                context.write(seal.domain, f"controllers/{seal.controller}", STREAM_SEALED, seal)
+            replace_key = request.replace_key or bool(excluded)
+            recovery.confirm(context.write, context.proposal, replace_key=replace_key)
+
+        reply: controller_pb2.ConfirmMembershipResponse = await write(
+            replica, request, caller, domain, resource, decide, needs_authority=False
+        )
+        reply.MergeFrom(preview)
+        return reply
+
+    def _preview(self) -> controller_pb2.ConfirmMembershipResponse:
+        state, members = self._state, self._members()
+        preview = controller_pb2.ConfirmMembershipResponse(
+            recovery_mode=self._replica.is_recovering,
+            members=members,
+            etag=_etag_of(members),
+        )
+        record = set_back.latest_record(state, self._own_domain)
+        if record is not None and record.HasField("start_time"):
+            preview.restore_time.CopyFrom(record.start_time)
+            counts = _count_events_since(state, record.start_time.ToMilliseconds())
+            for member in preview.members:
+                member.events_since_restore = counts[member.controller]
+        return preview
+
+    def _members(self) -> list[Member]:
+        state, members = self._state, []
+        sealed = state.validity.bounds.sealed_incarnation
+        regranted = {
+            grant.controller
+            for grant in state.keys.grants()
+            if grant.first_incarnation > sealed(grant.controller)
+        }
+        for each in recovery.controllers_below(state.authority, self._own_domain):
+            member = Member(controller=each.controller, domain=each.domain, parent=each.parent)
+            if each.domain in state.authority.retired:
+                member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED
+            elif sealed(each.controller) and each.controller not in regranted:
+                member.state = controller_pb2.MEMBERSHIP_STATE_REVOKED
+            else:
+                member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
+            members.append(member)
+        return sorted(members, key=lambda member: member.domain)
+
+    async def _seals(
+        self,
+        preview: controller_pb2.ConfirmMembershipResponse,
+        named: Sequence[Member],
+        reason: str,
+    ) -> list[StreamSealed]:
+        """Returns the revocations that void what the excluded controllers have sent since the restore."""
+        if not preview.HasField("restore_time"):
+            raise WrongState(
+                "this controller has not detected a restore, so there is no time from which to void writes",
+                next_step="use `souverixctl federation revoke-controller --void-since TIME`",
+            )
+        state, since_ms, seals = self._state, preview.restore_time.ToMilliseconds(), []
+        # A deeper domain that has appeared since the restore becomes void together with its creation.
+        restored = {
+            s.domain for s, held in state.streams.items() if held.index.last_before(since_ms)
+        }
+        for each in preview.members:
+            if each in named or (each.excluded and each.domain in restored):
+                positions = await valid_positions(
+                    self._replica, each.controller, each.domain, since_ms
+                )
+                seals.append(seal_of(state, each.controller, each.domain, positions, reason))
+        return seals
+
+
+def _check_request(request: controller_pb2.ConfirmMembershipRequest) -> None:
+    check_text(request.reason, "reason")
+    if not (request.reason or request.validate_only):
+        raise InvalidField("reason", "is required for the audit log")
+    if request.void_writes and not request.exclude:
+        raise InvalidField("void_writes", "applies to excluded controllers, and none is excluded")
+
+
+def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[Member]:
+    """Returns the members with these controller IDs or domain IDs. Raises `InvalidField` and `NotFound`."""
+    found = {}
+    for name in names:
+        check_id(name, field)
+        matches = [each for each in members if name in (each.controller, each.domain)]
+        if not matches:
+            raise NotFound(
+                f"there is no controller {name} below this controller",
+                field=field,
+                next_step=f"list the members: {recovery.PREVIEW_COMMAND}",
+            )
+        if len(matches) > 1:
+            raise InvalidField(
+                field, f"is ambiguous: {name} is both a controller ID and a domain ID"
+            )
+        found[matches[0].domain] = matches[0]
+    return list(found.values())
+
+
+def _etag_of(members: Iterable[Member]) -> str:
+    listing = "\n".join(f"{each.domain} {each.controller} {each.state}" for each in members)
+    return hashlib.sha256(listing.encode()).hexdigest()[:ETAG_DIGITS]
+
+
+def _count_events_since(state: State, since_ms: int) -> Counter[str]:
+    """Returns the number of events that have arrived since a time, by writer."""
+    counts: Counter[str] = Counter()
+    for stream, held in state.streams.items():
+        counts[stream.origin.controller] += held.received - held.index.last_before(since_ms)
+    return counts

@@ -1,0 +1,228 @@
+"""The rules of recovery mode, in which a restored controller extends no trust to its subtree.
+
+A restored log may have forgotten that a controller was retired or revoked. Children cannot settle the question,
+because the stolen one may be the only one that reconnects. Only the parent or an administrator can.
+
+Invariant: a controller with children is in recovery mode unless its log holds an ended record for the incarnation that
+its latest restore started. Every detected restore starts a new incarnation, so the mode is active before anything has
+been written. A controller accepts its own events from peers only for earlier incarnations, so the confirmation of an
+earlier restore cannot end the mode.
+
+Catching up with the parent is an exchange of facts, and therefore works the same over a link and with bundles:
+
+1. The restored controller writes its `LogSetBack` record.
+2. The parent answers with a `CatchUpTarget`, as soon as it is not in recovery mode itself.
+3. The restored controller ends the record when it has applied its streams up to that target.
+
+A controller without known children is not in the mode, but follows the same steps: its parent may return children that
+joined after the backup. A root without known children ends its record at once, because it trusts no peer. It replaces
+its domain keys, which a forgotten child may hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+
+from controller.fleet import set_back
+from controller.fleet.audit.entries import write_audit
+from controller.fleet.facts import Facts, authority_in
+from federation.errors import InRecoveryMode
+from federation.events.aspects import CATCH_UP_TARGET
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import Identity, Key, Lane
+from federation.rules.authority import AuthorityTable
+from federation.state.state import State
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.domains import WriteEvent
+from federation.writes.proposal import Proposal
+from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogSetBack
+from souverix.v1 import audit_pb2
+from souverix.v1.authority_pb2 import AuthorityRecord
+
+PREVIEW_COMMAND = "souverixctl federation confirm-membership --dry-run"
+
+
+def controllers_below(tree: AuthorityTable, domain: str) -> Iterator[AuthorityRecord]:
+    """Yields the record of every domain below `domain` that has a controller, including retired domains."""
+    for records in (tree.records, tree.retired):
+        for each in records.values():
+            if each.controller and each.domain != domain and tree.is_within(each.domain, domain):
+                yield each
+
+
+def is_recovering(state: State, identity: Identity) -> bool:
+    """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
+    is_open = set_back.is_unrecorded(state, identity) or open_record(state, identity.domain)
+    return bool(is_open) and any(controllers_below(state.authority, identity.domain))
+
+
+def require_not_recovering(state: State, identity: Identity, action: str) -> None:
+    """Raises `InRecoveryMode` if this controller is in recovery mode. `action` completes "it does not ..."."""
+    if is_recovering(state, identity):
+        raise rejection(identity.controller, action)
+
+
+def rejection(controller: str, action: str) -> InRecoveryMode:
+    """Returns the error for an action that `controller` does not perform in recovery mode."""
+    return InRecoveryMode(
+        f"{controller} is in recovery mode after a restore, and does not {action}",
+        controller=controller,
+        next_step=f"review and confirm the membership at {controller}: {PREVIEW_COMMAND}",
+    )
+
+
+def open_record(facts: Facts, domain: str) -> LogSetBack | None:
+    """Returns the record of the latest restore of a domain's controller, unless that recovery has ended."""
+    record = set_back.latest_record(facts, domain)
+    return record if record is not None and not record.HasField("end_time") else None
+
+
+def recovering_since_ms(facts: Facts, domain: str) -> int | None:
+    """Returns since when a domain's controller is in recovery mode, according to its record. None: it is not."""
+    record = open_record(facts, domain)
+    if record is None or not any(controllers_below(authority_in(facts), domain)):
+        return None
+    return record.start_time.ToMilliseconds()
+
+
+def predates_restore(state: State, identity: Identity, incarnation: int) -> bool:
+    """Returns whether this controller has been restored since its `restored_incarnation` was `incarnation`."""
+    latest = set_back.restored_incarnation(state, identity.domain)
+    return incarnation < latest or set_back.is_unrecorded(state, identity)
+
+
+def has_due_records(state: State, identity: Identity) -> bool:
+    """Returns whether `write_due_records` has anything to write."""
+    return (
+        set_back.is_unrecorded(state, identity)
+        or _has_caught_up(state, identity.domain)
+        or any(_unanswered_children(state, identity))
+    )
+
+
+def write_due_records(proposal: Proposal) -> None:
+    """Drafts this controller's next step, as a restored controller or as the parent of one. Raises `KeyNotInForce`."""
+    state, identity = proposal.state, proposal.identity
+    if set_back.is_unrecorded(state, identity):
+        record_restore(proposal)
+    elif _has_caught_up(state, identity.domain):
+        record = _ended(_current_record(proposal), proposal.wall_ms, replace_key=False)
+        _write_record(proposal, record, "recovery.ended", "caught up with the parent")
+    elif unanswered := next(_unanswered_children(state, identity), None):
+        child, record = unanswered
+        target = _target_for(state, identity, child, record)
+        principal = f"controller:{identity.controller}"
+        proposal.write(*_target_key(child.domain), target, principal=principal)
+
+
+def record_restore(proposal: Proposal) -> None:
+    """Drafts the record of a restore, if it is missing. Raises `KeyNotInForce`."""
+    tree, identity = proposal.state.authority, proposal.identity
+    if not set_back.is_unrecorded(proposal, identity):
+        return
+    record = _current_record(proposal)
+    is_root = tree.path_of(identity.domain) == (identity.domain,)
+    if is_root and not any(controllers_below(tree, identity.domain)):
+        record = _ended(record, proposal.wall_ms, replace_key=True)
+    message = "the log was restored or replaced; events that peers hold will be refilled"
+    _write_record(proposal, record, "log.set_back", message)
+
+
+def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None:
+    """Drafts an administrator's confirmation of the membership with `write`, which ends recovery mode.
+
+    With `replace_key`, the controller's domains get keys that have never been used. Raises the errors of `write`.
+    """
+    identity = proposal.identity
+    record = _ended(_current_record(proposal), proposal.wall_ms, replace_key=replace_key)
+    write(*set_back.key_of(identity.domain, identity.controller), record)
+
+
+def _current_record(proposal: Proposal) -> LogSetBack:
+    identity = proposal.identity
+    if set_back.is_unrecorded(proposal, identity):
+        return set_back.record_of(proposal, identity.domain, identity.incarnation, proposal.wall_ms)
+    return set_back.latest_record(proposal, identity.domain) or LogSetBack()
+
+
+def _ended(record: LogSetBack, now_ms: int, *, replace_key: bool) -> LogSetBack:
+    ended = deepcopy(record)
+    ended.end_time.FromMilliseconds(now_ms)
+    if replace_key:
+        # A plain counter would repeat an epoch that the restore has lost.
+        ended.key_epoch = max(now_ms, record.key_epoch + 1)
+    return ended
+
+
+def _write_record(proposal: Proposal, record: LogSetBack, action: str, message: str) -> None:
+    controller, domain = proposal.identity.controller, proposal.identity.domain
+    entry = audit_pb2.AuditRecord(
+        principal=f"controller:{controller}",
+        action=action,
+        resource=f"controllers/{controller}",
+        outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
+        message=message,
+        details={"incarnation": str(record.incarnation)},
+    )
+    proposal.write(*set_back.key_of(domain, controller), record, principal=entry.principal)
+    write_audit(proposal, entry, domain=domain)
+
+
+def _target_key(domain: str) -> Key[CatchUpTarget]:
+    return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
+
+
+def _answers_to(state: State, domain: str, record: LogSetBack) -> list[CatchUpTarget]:
+    targets = (write.body() for write in state.siblings(_target_key(domain)))
+    return [t for t in targets if (t.incarnation, t.time) == (record.incarnation, record.time)]
+
+
+def _has_caught_up(state: State, domain: str) -> bool:
+    def is_applied(position: CatchUpTarget.Position) -> bool:
+        stream = state.streams.get(stream_from_message(position.stream))
+        return stream is not None and stream.applied >= position.sequence
+
+    record = open_record(state, domain)
+    return record is not None and any(
+        all(map(is_applied, target.positions)) for target in _answers_to(state, domain, record)
+    )
+
+
+def _unanswered_children(
+    state: State, identity: Identity
+) -> Iterator[tuple[AuthorityRecord, LogSetBack]]:
+    if is_recovering(state, identity):
+        return
+    tree = state.authority
+    for parent in sorted(tree.domains_represented_by(identity.controller)):
+        for domain in tree.children_of(parent):
+            record = open_record(state, domain)
+            if record is not None and not _answers_to(state, domain, record):
+                yield tree.records[domain], record
+
+
+def _target_for(
+    state: State, parent: Identity, child: AuthorityRecord, record: LogSetBack
+) -> CatchUpTarget:
+    """Returns the positions of the control streams that the parent sends to a child.
+
+    The streams of deeper controllers in their own domains are left out: nobody decides their own membership.
+    """
+    tree = state.authority
+    scope = LinkScope(
+        state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain
+    )
+    deeper = {(each.controller, each.domain) for each in controllers_below(tree, child.domain)}
+    target = CatchUpTarget(incarnation=record.incarnation, time=record.time)
+    for stream, held in state.streams.items():
+        is_own_domain = (stream.origin.controller, stream.domain) in deeper
+        if (
+            stream.lane is Lane.CONTROL
+            and held.applied
+            and not is_own_domain
+            and scope.is_sent(stream)
+        ):
+            target.positions.add(stream=stream_to_message(stream), sequence=held.applied)
+    return target

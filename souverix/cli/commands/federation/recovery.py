@@ -1,0 +1,84 @@
+"""`souverixctl federation confirm-membership`, which ends recovery mode after a restore."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+from souverix.cli import options
+from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.confirmation import dry_run
+from souverix.cli.output.times import format_time
+from souverix.cli.requests import fill
+from souverix.cli.results import Columns, columns_of, present_write, show_table
+from souverix.cli.session import Session, Verb
+from souverix.client.errors import BadInput
+from souverix.settings.options import option
+from souverix.v1 import controller_pb2
+
+MEMBER_COLUMNS: Columns = {
+    **columns_of("controller", "domain", "parent", "state", "events_since_restore"),
+    "ACTION": lambda member: "exclude" if member.excluded else "",
+}
+
+
+@click.command("confirm-membership", cls=Verb)
+@option(
+    "--exclude CONTROLLER",
+    "Retire this controller's domain and its subtree. This cannot be undone. Repeatable.",
+    multiple=True,
+)
+@option("--void-writes", "Void what the excluded controllers have sent since the restore.")
+@option("--replace-key", "Replace the domain's key for secrets. Implied by --exclude.")
+@option("--reason TEXT", "The reason, for the audit log. Required without --dry-run.")
+@option("-y --yes", "Do not ask. Without a terminal, this is required.")
+@options.change_options
+def confirm_membership(session: Session, **given: Any) -> None:
+    """Confirm which controllers belong below a restored controller, and end its recovery mode.
+
+    Every controller that stays TRUSTED receives the keys for secrets, including those created after the backup.
+    Preview the members with --dry-run, and compare them with your own records.
+
+    \b
+    souverixctl federation confirm-membership --dry-run
+    souverixctl federation confirm-membership --exclude zone-2-control --void-writes --reason "stolen on Monday"
+    """
+    request = controller_pb2.ConfirmMembershipRequest()
+    fill(request, given)
+    if not (request.reason or request.validate_only):
+        raise BadInput("a confirmation needs a reason", "add --reason, or preview with --dry-run")
+    reply = dry_run(session, request)
+    if session.output.is_table:
+        _show_preview(session, reply)
+    for controller in request.exclude:
+        warn_of_secrets(session, controller)
+    if not request.validate_only:
+        if not given["yes"]:
+            _ask()
+            request.etag = reply.etag
+        reply = session.connection.call(request)
+    done = "membership confirmed" + ("; recovery mode ended" if reply.recovery_mode else "")
+    present_write(session, reply, done)
+
+
+def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipResponse) -> None:
+    parts = ["in recovery mode" if preview.recovery_mode else "not in recovery mode"]
+    if preview.HasField("restore_time"):
+        parts.append(f"restore detected at {format_time(preview.restore_time)}")
+    session.output.line(*parts, f"etag {preview.etag}")
+    show_table(session, MEMBER_COLUMNS, preview.members, "no controllers below this one")
+
+
+def _ask() -> None:
+    """Raises `click.Abort` if the answer is no, and `BadInput` if there is no terminal to ask on."""
+    if not sys.stdin.isatty():
+        raise BadInput(
+            "a confirmation cannot be undone, and there is no terminal to ask on; nothing was changed",
+            "add --yes to confirm it",
+        )
+    question = (
+        "Every trusted controller that is not excluded will receive the keys for secrets. Continue?"
+    )
+    click.confirm(question, abort=True, err=True)
