@@ -39,6 +39,11 @@ class ClientIdentity:
         return self.lineage.renewed_from if self.lineage is not None else ()
 
     @property
+    def issue_time(self) -> datetime:
+        """When this certificate was issued. It is valid from an earlier time."""
+        return (self.lineage.life_began if self.lineage else self.not_before) + BACKDATED
+
+    @property
     def began_s(self) -> int:
         """When the first certificate of this line of renewals was issued, in seconds since the epoch."""
         first = self.lineage.began if self.lineage is not None else self.not_before

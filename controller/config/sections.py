@@ -195,6 +195,9 @@ class AuthoritySection:
     key: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
     machine_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
+    #: Lifetime of the certificates that the controller issues to itself, in hours. A certificate with a longer lifetime
+    #: is renewed as if it had this one.
+    controller_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 168.0
     #: How many days after its expiry a certificate can still be renewed at the enrollment listener. Someone who finds
     #: an old disk can do this, too, so it should not be longer than machines are offline.
     recovery_days: Annotated[float, above_zero(MAX_RECOVERY.days)] = 90.0

@@ -16,6 +16,7 @@ from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
 from controller.fleet.attention.signals import HeldCertificate
 from controller.pki.own_renewal import OwnRenewal
+from souverix.trust.authority import issue_time
 from souverix.trust.certificates import identity_of
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
@@ -62,7 +63,7 @@ class HeldCertificates:
         yield HeldCertificate(
             controller.domain,
             f"controllers/{controller.id}",
-            leaf.not_valid_before_utc,
+            issue_time(leaf),
             leaf.not_valid_after_utc,
             inspect,
             "" if self._renewal is None else self._renewal.obstacle(),
@@ -92,7 +93,7 @@ def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate
         yield HeldCertificate(
             client.domain,
             f"{MACHINES[client.identity.kind]}/{client.identity.name}",
-            client.not_before,
+            client.issue_time,
             client.not_after,
             _next_step(client),
         )
@@ -103,7 +104,7 @@ def _authority(certificate: x509.Certificate, next_step: str) -> HeldCertificate
     return HeldCertificate(
         identity.domain,
         f"{'roots' if identity.is_root else 'authorities'}/{identity.domain}",
-        certificate.not_valid_before_utc,
+        issue_time(certificate),
         certificate.not_valid_after_utc,
         next_step,
     )

@@ -61,7 +61,8 @@ class Issuer:
         self._files = configured_authority(section)
         self.own_domain = own_domain
         self._authenticator = authenticator
-        self._machine_life = timedelta(hours=section.machine_life_h)
+        self.machine_life = timedelta(hours=section.machine_life_h)
+        self.controller_life = timedelta(hours=section.controller_life_h)
         #: How long after its expiry a certificate can still be recovered.
         self.recovery = timedelta(days=section.recovery_days)
         self.now = now
@@ -168,7 +169,7 @@ class Issuer:
                 kind,
                 name,
                 self.now(),
-                life=user_life if kind is Kind.USER else self._machine_life,
+                life=user_life if kind is Kind.USER else self.machine_life,
                 renewed_from=renewed_from,
             )
         except (CertificateRefused, NameInvalid) as error:
@@ -197,6 +198,7 @@ class Issuer:
             Kind.CONTROLLER,
             identity_of(current).name,
             self.now(),
+            life=self.controller_life,
             servers=ServerNames(dns, ip_addresses_of(current)),
             renewed_from=current,
         )

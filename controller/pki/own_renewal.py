@@ -12,7 +12,7 @@ import os
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
-from souverix.trust.authority import is_from_future, renewal_time
+from souverix.trust.authority import RENEWED_AT, is_from_future, issue_time, renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.errors import TrustError
 from souverix.trust.files import ReloadedCredentials
@@ -63,6 +63,7 @@ class OwnRenewal:
         leaf, now = self._credentials.current.leaf, self._issuer.now()
         return (
             now >= renewal_time(leaf)
+            or now >= issue_time(leaf) + self._issuer.controller_life * RENEWED_AT
             or is_from_future(leaf, now)  # The certificate was renewed while the clock ran ahead.
             or self._issuer.has_replaced(leaf)
         )

@@ -304,9 +304,17 @@ def requested_key(request: bytes) -> EllipticCurvePublicKey:
     return key
 
 
+def issue_time(certificate: x509.Certificate) -> datetime:
+    """When a certificate was issued. Its lifetime counts from then, although it is valid earlier.
+
+    Raises `CertificateRefused` if its lineage is malformed.
+    """
+    return lineage_of(certificate).life_began + BACKDATED
+
+
 def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
     """When a leaf must be renewed, or when `share` of its lifetime is over. Raises `CertificateRefused`."""
-    begins, ends = lineage_of(certificate).life_began, certificate.not_valid_after_utc
+    begins, ends = issue_time(certificate), certificate.not_valid_after_utc
     return begins + (ends - begins) * share
 
 

@@ -34,6 +34,8 @@ from souverix.trust.renewal import is_proven
 #: entry.
 ISSUES_BURST = 6
 ISSUES_PER_S = 1 / 600
+#: Short-lived certificates raise that rate, so that their regular renewals are never rejected.
+ISSUES_PER_LIFETIME = 3
 
 
 class Renewals:
@@ -45,7 +47,8 @@ class Renewals:
         self._replica = replica
         self._issuer = issuer
         self._authenticator = authenticator
-        self._issues = Attempts(ISSUES_PER_S, ISSUES_BURST)
+        regular_per_s = ISSUES_PER_LIFETIME / issuer.machine_life.total_seconds()
+        self._issues = Attempts(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
 
     def check_due(self, client: ClientIdentity) -> None:
         """Raises `EnrollmentRefused` if a certificate is too young to be renewed.

@@ -12,10 +12,9 @@ from controller.features.enrollment.renewal import Renewals, no_authority
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
-from souverix.trust.authority import BACKDATED, LEAF_LIFETIMES
+from souverix.trust.authority import LEAF_LIFETIMES, issue_time
 from souverix.trust.certificates import parse_pem
 from souverix.trust.identity import Kind
-from souverix.trust.lineage import lineage_of
 from souverix.v1 import enrollment_pb2
 
 
@@ -64,4 +63,4 @@ def _lifetime(leaf: x509.Certificate, ends_of_authorities: list[datetime]) -> ti
     """Returns the lifetime that was chosen for a certificate; the default if the end of its authority has cut it."""
     if leaf.not_valid_after_utc in ends_of_authorities:
         return LEAF_LIFETIMES[Kind.USER]
-    return leaf.not_valid_after_utc - lineage_of(leaf).life_began - BACKDATED
+    return leaf.not_valid_after_utc - issue_time(leaf)

@@ -19,7 +19,6 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.facts_pb2 import KnownPeople, KnownPerson
-from souverix.trust.authority import BACKDATED
 from souverix.trust.identity import Kind
 from souverix.trust.succession import bounded
 from souverix.v1.trust_pb2 import HeldTrust
@@ -55,8 +54,7 @@ class People:
         if held is None and self._last_seen.get(name) == client.fingerprint:
             return
         person = KnownPerson(issuer_key=client.issuer_key)
-        life_began = client.lineage.life_began if client.lineage else client.not_before
-        person.issue_time.FromDatetime(life_began + BACKDATED)
+        person.issue_time.FromDatetime(client.issue_time)
         person.expire_time.FromDatetime(client.not_after)
         if held is not None:
             person.held.CopyFrom(bounded(held))

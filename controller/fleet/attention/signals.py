@@ -115,7 +115,7 @@ class HeldCertificate:
     domain: str
     #: The owner, such as "controllers/region-a-control", "nodes/n1", "authorities/region-a" or "roots/global".
     subject: str
-    not_before: datetime
+    issue_time: datetime
     not_after: datetime
     #: A command that shows more.
     next_step: str

@@ -29,7 +29,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, own_controller, recover, signed_request
 from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
-from souverix.trust.authority import RENEWABLE_AT, renewal_time
+from souverix.trust.authority import RENEWABLE_AT, issue_time, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
@@ -42,6 +42,9 @@ POLL_S = 30.0
 INITIAL_PAUSE_S = 30.0
 MAX_PAUSE_S = 900.0
 """Pauses after a failure, in seconds. They double, which gives about thirty attempts in eight hours."""
+
+MAX_WAIT_SHARE = 1 / 20
+"""Longest wait between two checks or attempts, as a fraction of the lifetime. It only affects short lifetimes."""
 
 MAX_RECOVERY_PAUSE_S = 120.0
 """Longest pause while the certificate is not valid. The node is locked out until it asks again."""
@@ -123,6 +126,8 @@ class Renewer:
                         pause_s = min(pause_s, MAX_RECOVERY_PAUSE_S)
                     wait_s = pause_s * (0.5 + self.chance() / 2)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
+            lifetime_s = (leaf.not_valid_after_utc - issue_time(leaf)).total_seconds()
+            wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_SHARE))
             await first_set(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
 
     async def prepare_pause(self, pause_s: float) -> float:
@@ -138,9 +143,7 @@ class Renewer:
         if is_due and now >= renewal_time(leaf, RENEWABLE_AT) and await self.renew():
             leaf = self.certificate.current().leaf
         due = renewal_time(leaf)
-        start = min(
-            max(datetime.now(UTC), renewal_time(leaf, 0.0)), renewal_time(leaf, RENEWABLE_AT)
-        )
+        start = min(max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, RENEWABLE_AT))
         return min(pause_s, (due - start).total_seconds())
 
     async def renew(self) -> bool:

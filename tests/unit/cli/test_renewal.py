@@ -12,7 +12,7 @@ import pytest
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
 from souverix.client import Client, Context, Refused
-from souverix.trust.authority import new_request
+from souverix.trust.authority import issue_time, new_request
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
     Credentials,
@@ -26,6 +26,8 @@ from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, revocation_pb2
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
+
+LIFE = timedelta(days=2)
 
 
 @pytest.fixture
@@ -46,13 +48,7 @@ class Person:
         self.directory.mkdir()
         now, key = utc_now(), new_tls_key()
         authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
-        # Its lifetime begins a little before it is issued, as that of the authority does.
-        life = (
-            timedelta(minutes=5) / age - timedelta(minutes=5)
-            if age < 1
-            else timedelta(microseconds=1)
-        )
-        leaf = authority.issue(key.public_key(), Kind.USER, name, now, life=life)
+        leaf = authority.issue(key.public_key(), Kind.USER, name, now - LIFE * age, life=LIFE)
         write_roots(self.directory, authority.certificates[-1:])
         write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))
         self.first = self.credentials
@@ -79,7 +75,7 @@ async def test_runs_at_the_same_time_renew_once_for_a_new_key_and_the_same_lifet
 
     old, new = alice.first.leaf, alice.credentials.leaf
     assert new.public_key() != old.public_key()
-    assert timedelta() <= new.not_valid_after_utc - old.not_valid_after_utc < timedelta(minutes=2)
+    assert new.not_valid_after_utc - issue_time(new) == LIFE
     [record] = zone.audited("certificate.renewed")
     assert (record.principal, record.details["fingerprint"]) == ("user:alice", fingerprint(new))
     assert await asyncio.to_thread(alice.whoami) == "user:alice"

@@ -45,7 +45,7 @@ def check_certificates(
 ) -> Iterator[Condition]:
     """Yields the certificates that expire soon, and those whose renewal fails, even if they are valid for long."""
     for each in certificates:
-        begin_ms, end_ms = _ms(each.not_before), _ms(each.not_after)
+        begin_ms, end_ms = _ms(each.issue_time), _ms(each.not_after)
         notice_ms = min(limits.certificate_notice_s * 1000, (end_ms - begin_ms) * NOTICE_SHARE)
         due_ms = int(end_ms - notice_ms)
         if now_ms < due_ms and not each.problem:

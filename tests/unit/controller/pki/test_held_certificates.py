@@ -94,9 +94,13 @@ def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is
 async def test_a_certificate_that_ends_is_an_item_of_attention(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
-    # It begins five minutes before it is made.
+    issued = certificate_tree.made_at - timedelta(minutes=4)
     files = certificate_tree.leaf(
-        DOMAIN, Principal.CONTROLLER, f"{DOMAIN}-control", life=timedelta(seconds=20)
+        DOMAIN,
+        Principal.CONTROLLER,
+        f"{DOMAIN}-control",
+        at=issued,
+        life=timedelta(minutes=4, seconds=40),
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
