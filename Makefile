@@ -20,6 +20,10 @@ GENERATED := .venv/.generated
 
 SEEDS ?= 1000
 START ?= 0
+# For `make chaos`. By default, the seed is random. With PLANTED=1, the run must catch planted bugs.
+SEED ?=
+DURATION_S ?= 600
+PLANTED ?=
 BENCH ?=
 # With CHECK=1, the demo and the tour verify their own output and exit.
 CHECK ?=
@@ -38,7 +42,7 @@ UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-c
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools browser-files proto lint test test-process sim bench demo demo-tools tour pictures docs lock packages image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim chaos bench demo demo-tools tour pictures docs lock packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -95,6 +99,10 @@ test-process: setup tools ## run the tests that use real processes and sockets
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
+
+chaos: setup ## inject faults into real processes, and check the history: make chaos SEED=1 DURATION_S=600
+	$(INSTALL_TOOLS) etcd grpcurl
+	$(BIN)/python -m tools.chaos --duration-s $(DURATION_S)$(if $(SEED), --seed $(SEED))$(if $(PLANTED), --planted)
 
 bench: setup tools ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(if $(PAIRS),--pairs $(PAIRS)) $(AGAINST)) $(BENCH)

@@ -105,7 +105,7 @@ class LocalFederation(LocalLayout):
 
     def _init(self, plan: DomainPlan) -> None:
         offline = self.directory / "offline"
-        self._run(
+        self.run(
             f"{plan.domain}/init",
             *("controller.main", "init", plan.domain, f"--trust-domain={TRUST_DOMAIN}"),
             *(f"--admin={OPERATOR}", f"--offline-dir={offline}"),
@@ -131,10 +131,10 @@ class LocalFederation(LocalLayout):
             request, answer = (
                 self.directory / f"{domain}.{file}" for file in ("request", "answer")
             )
-            self._run(name, *join, f"--request-out={request}")
-            self._run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
+            self.run(name, *join, f"--request-out={request}")
+            self.run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
             join.append(f"--answer={answer}")
-        self._run(name, *join)
+        self.run(name, *join)
         self._adopt_ca(domain)
         self._declare(plan)
 
@@ -172,7 +172,7 @@ class LocalFederation(LocalLayout):
             kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}"
         )
         token = self._create_token(domain, spec)
-        self._run(
+        self.run(
             f"{domain}/join", "controller.main", "join", token, *self.host_options(domain, replica)
         )
 
@@ -182,7 +182,7 @@ class LocalFederation(LocalLayout):
         if tls.exists() or self.setup is not Setup.JOIN:
             return self.certificates.leaf(domain, kind, name)
         spec = enrollment_pb2.JoinTokenSpec(kind=f"ENROLLMENT_KIND_{kind.name}", node=name)
-        self._run(
+        self.run(
             f"enroll/{name}",
             *("souverix.node.main", "enroll", f"--node={name}", f"--tls={tls}"),
             f"--token={self._create_token(domain, spec)}",
@@ -204,7 +204,7 @@ class LocalFederation(LocalLayout):
         self.wait_for_authority(domain)
         return self.client(domain)
 
-    def _run(self, name: str, module: str, *arguments: str) -> None:
+    def run(self, name: str, module: str, *arguments: str) -> None:
         """Runs one of our programs to completion. Raises `AssertionError` with its output if it fails."""
         running = start_process(
             self.directory, name, [sys.executable, "-P", "-m", module, *arguments]

@@ -169,6 +169,10 @@ class LocalLayout:
             if (path := self.config_path(domain, replica)).exists():
                 _edit(path, changes)
 
+    def configure_replica(self, domain: str, replica: int, settings: str) -> None:
+        """Like `configure`, for a single replica that is already installed."""
+        _edit(self.config_path(domain, replica), tomllib.loads(settings))
+
     def _apply_plan(self, plan: DomainPlan, replica: int) -> None:
         """Edits a new configuration file, as an operator would before the first start."""
         settings: dict[str, Any] = {

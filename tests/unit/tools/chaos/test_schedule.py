@@ -1,0 +1,24 @@
+"""The fault schedule of a chaos run."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from tools.chaos.history import FaultKind
+from tools.chaos.schedule import LEADER, OPENING_STEPS, Fault, steps
+
+
+def test_the_seed_determines_the_schedule() -> None:
+    first, again, other = (list(islice(steps(seed), 50)) for seed in (1, 1, 2))
+    assert first == again != other
+
+
+def test_the_opening_hits_the_leader_with_every_kind_of_fault() -> None:
+    for seed in range(20):
+        faults = {fault for step in islice(steps(seed), OPENING_STEPS) for fault in step.faults}
+        assert faults >= {Fault(kind, LEADER) for kind in FaultKind}
+
+
+def test_simultaneous_faults_have_different_targets() -> None:
+    for step in islice(steps(1), 500):
+        assert len({fault.target for fault in step.faults}) == len(step.faults)

@@ -1,0 +1,181 @@
+"""The federation under test: three levels with one node each, and a proxy on every link."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import tomlkit
+
+from souverix.client import Client
+from souverix.trust.identity import Kind
+from tools.chaos.schedule import DOMAINS, ETCD, NODES, REGION, ROOT, ZONE
+from tools.lab.clients import STEADY_LEASE_TTL_S
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+
+PLANS = (
+    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
+    DomainPlan(REGION, ROOT, kind="region", level="regional", replicas=3),
+    DomainPlan(ZONE, REGION, log="sqlite"),
+)
+#: The domain and number of each replica, by process name.
+REPLICAS = {
+    f"{plan.domain}/r{number}": (plan.domain, number)
+    for plan in PLANS
+    for number in range(1, plan.replicas + 1)
+}
+
+#: The most scripts that an agent accepts. A script learns only its own name, so each command needs a separate name.
+COMMANDS_PER_NODE = 64
+#: The script keeps running after its side effect, so that faults hit commands in progress.
+SCRIPT = '#!/bin/sh\necho "$1" >> "$0.log"\nsleep 2\n'
+
+#: The limit for every wait. It only ends a run that is stuck, so it is far above what a busy machine needs.
+PATIENCE_S = 300.0
+
+
+def command_key(node: str, number: int) -> str:
+    """Returns the key of one of a node's commands, which is also the name of its script."""
+    return f"{node}-command-{number}"
+
+
+def replicas_of(domain: str) -> dict[str, int]:
+    """Returns the numbers of a domain's replicas, by process name."""
+    return {name: number for name, (owner, number) in REPLICAS.items() if owner == domain}
+
+
+class Cluster:
+    """Operates the processes in `directory`. With `planted`, they run with the bugs of `tools.chaos.planted`."""
+
+    def __init__(self, directory: Path, *, planted: bool) -> None:
+        self.federation = LocalFederation(
+            directory, PLANS, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=5
+        )
+        #: The proxies of each link, by the name of the side that dials.
+        self.links: dict[str, list[LinkProxy]] = {}
+        self._controller_module = "tools.chaos.planted.controller" if planted else "controller.main"
+        self._agent_module = "tools.chaos.planted.agent" if planted else "souverix.node.main"
+        self._script = directory / "script"
+        self._backup = directory / "backup.tar.age"
+
+    @contextmanager
+    def running(self, certificate_life_s: float) -> Iterator[None]:
+        """Installs and starts everything, and stops it when the block ends."""
+        federation, life_h = self.federation, certificate_life_s / 3600
+        with ExitStack() as proxies, federation:
+
+            def link(name: str, addresses: Sequence[str]) -> list[str]:
+                self.links[name] = [proxies.enter_context(LinkProxy(each)) for each in addresses]
+                return [proxy.endpoint for proxy in self.links[name]]
+
+            self._script.write_text(SCRIPT)
+            self._script.chmod(0o755)
+            self._script.with_suffix(".log").touch()
+            self.start(ETCD)
+            for plan in PLANS:
+                domain = plan.domain
+                federation.configure(
+                    domain, f"[authority]\nmachine_life_h = {life_h}\ncontroller_life_h = {life_h}"
+                )
+                if plan.parent:
+                    federation.parent_addresses[plan.controller] = link(
+                        domain, federation.addresses(plan.parent)
+                    )
+                for name, number in replicas_of(domain).items():
+                    federation.install(domain, number)
+                    if plan.log == "etcd":
+                        endpoints = link(name, [federation.etcd_endpoint(domain)])
+                        federation.configure_replica(
+                            domain, number, f"log.endpoints = {json.dumps(endpoints)}"
+                        )
+                    self.start(name)
+                    federation.wait_for_authority(domain, PATIENCE_S, number)
+            for domain, node in NODES.items():
+                link(f"agent/{node}", federation.addresses(domain))
+                self.start(f"agent/{node}")
+            yield
+
+    def start(self, name: str) -> None:
+        """Starts or restarts a process, without waiting for it."""
+        if name == ETCD:
+            self.federation.start_etcd(REGION)
+        elif name in REPLICAS:
+            self.federation.start_controller(*REPLICAS[name], module=self._controller_module)
+        else:
+            self._start_agent(next(each for each in DOMAINS if name == f"agent/{NODES[each]}"))
+
+    def _start_agent(self, domain: str) -> None:
+        federation, node = self.federation, NODES[domain]
+        settings = {
+            "enrollment": [
+                federation.enrollment_address(domain, n) for n in replicas_of(domain).values()
+            ],
+            "scripts": {command_key(node, n): str(self._script) for n in range(COMMANDS_PER_NODE)},
+        }
+        config = federation.directory / f"{node}.toml"
+        config.write_text(tomlkit.dumps(settings))
+        server = ",".join(proxy.endpoint for proxy in self.links[f"agent/{node}"])
+        federation.start_agent(
+            domain, node, f"--config={config}", server=server, module=self._agent_module
+        )
+
+    def client(self, replica: str) -> Client:
+        """Returns an administrator's client for reading from one replica. It does not retry."""
+        domain, number = REPLICAS[replica]
+        address = self.federation.address(domain, number)
+        return Client(replace(self.federation.context(domain), server=address, retry_for_s=0))
+
+    def ctl(self, domain: str, *arguments: str) -> None:
+        """Runs `souverixctl` as an administrator. Raises `AssertionError` if it fails."""
+        context = self.federation.context(domain)
+        options = (f"--server={context.server}", f"--tls={context.tls}", "--timeout=60s")
+        self.federation.run("operator", "souverix.cli.main", *options, *arguments)
+
+    def certificate_directories(self) -> dict[str, Path]:
+        """Returns where each replica and node keeps its certificate."""
+        federation = self.federation
+        return {
+            name: federation.data_dir(*replica) / "keys" for name, replica in REPLICAS.items()
+        } | {
+            node: federation.certificates.leaf_path(domain, Kind.NODE, node)
+            for domain, node in NODES.items()
+        }
+
+    def executions(self) -> list[str]:
+        """Returns the command key of every script execution so far."""
+        return self._script.with_suffix(".log").read_text().split()
+
+    def back_up(self, domain: str) -> None:
+        """Takes the backup for `restore`."""
+        self.ctl(domain, "backup", "create", f"--out={self._backup}")
+
+    def destroy(self, domain: str) -> None:
+        """Kills a domain's replicas and etcd, and deletes their data. Only the configuration remains."""
+        federation = self.federation
+        directories = {
+            name: federation.data_dir(domain, n) for name, n in replicas_of(domain).items()
+        }
+        if domain == REGION:
+            directories[ETCD] = federation.directory / f"{domain}-etcd"
+        for name in directories:
+            federation.processes.pop(name).kill()
+        for directory in directories.values():
+            shutil.rmtree(directory)
+
+    def restore(self, domain: str) -> None:
+        """Restores the backup on every replica of a destroyed domain, without starting them."""
+        federation = self.federation
+        if domain == REGION:
+            self.start(ETCD)
+        for number in replicas_of(domain).values():
+            federation.run(
+                *("operator", "controller.main", "restore", str(self._backup)),
+                f"--config={federation.config_path(domain, number)}",
+                f"--key-file={federation.directory / 'offline' / 'backup-key.txt'}",
+            )

@@ -1,0 +1,158 @@
+"""The events of a chaos run. Only their order matters; timestamps are saved to help find the matching log lines."""
+
+from __future__ import annotations
+
+import enum
+import json
+import threading
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+
+class Outcome(enum.StrEnum):
+    """What a client was told about a write."""
+
+    ACKNOWLEDGED = enum.auto()
+    FAILED = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class FaultKind(enum.StrEnum):
+    """The faults that every run must include, in addition to a restore."""
+
+    KILL = enum.auto()
+    PAUSE = enum.auto()
+    PARTITION = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Invoked:
+    """A client is about to send a write, which creates a policy or issues a command. `key` is unique in the run."""
+
+    key: str
+    client: str
+    is_command: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Completed:
+    """A write has returned."""
+
+    key: str
+    outcome: Outcome
+    #: From the receipt: the domains whose controllers had stored the write.
+    durable_at: tuple[str, ...] = ()
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Executed:
+    """A node has started a command's script. The evidence comes from the script, not from Souverix."""
+
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
+class Injected:
+    """A fault has hit a running process, or a link with open connections."""
+
+    kind: FaultKind
+    target: str
+
+
+@dataclass(frozen=True, slots=True)
+class Healed:
+    """All faults have been removed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Elected:
+    """A replica of the replicated controller was found to be its leader."""
+
+    replica: str
+
+
+@dataclass(frozen=True, slots=True)
+class Certified:
+    """A replica or node holds its first certificate, or a newer one than before."""
+
+    holder: str
+
+
+@dataclass(frozen=True, slots=True)
+class BackupStarted:
+    """The backup for the restore is about to be taken."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """A domain's controller has lost its data, and is about to start from the backup."""
+
+    domain: str
+    #: The keys that other controllers held after the loss.
+    surviving: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The state of one replica at the end of the run."""
+
+    replica: str
+    #: The content of each policy, by key.
+    policies: Mapping[str, str]
+    #: The delivery state of each command, by key.
+    commands: Mapping[str, str]
+    #: The head of each stream that all levels share.
+    streams: Mapping[str, str]
+    #: The kind and cause of each open attention item.
+    alerts: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def keys(self) -> set[str]:
+        """The keys of all writes that the replica shows."""
+        return {*self.policies, *self.commands}
+
+
+Event = (
+    Invoked
+    | Completed
+    | Executed
+    | Injected
+    | Healed
+    | Elected
+    | Certified
+    | BackupStarted
+    | Restored
+    | Snapshot
+)
+E = TypeVar("E", bound=Event)
+
+
+def select(events: Iterable[Event], kind: type[E]) -> list[E]:
+    """Returns the events of one type, in order."""
+    return [event for event in events if isinstance(event, kind)]
+
+
+class History:
+    """Records events from any thread, and appends them to `path` as JSON lines."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._events: list[Event] = []
+        self._lock = threading.Lock()
+
+    def record(self, *events: Event) -> None:
+        """Appends events."""
+        with self._lock, self._path.open("a") as file:
+            self._events += events
+            for event in events:
+                header = {"time": datetime.now(UTC).isoformat(), "event": type(event).__name__}
+                print(json.dumps(header | asdict(event)), file=file)
+
+    def events(self) -> list[Event]:
+        """Returns a copy of the events so far."""
+        with self._lock:
+            return list(self._events)

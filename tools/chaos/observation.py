@@ -1,0 +1,72 @@
+"""Reads the state of replicas through the API, and the evidence of renewals and executions from disk."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from datetime import datetime
+
+from google.protobuf import text_format
+
+from souverix.trust.authority import issue_time
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import TrustFiles
+from souverix.v1 import attention_pb2, command_pb2, controller_pb2, policy_pb2, stream_pb2
+from tools.chaos.cluster import Cluster
+from tools.chaos.history import Certified, Executed, History, Snapshot
+
+#: Audit streams are not sent downstream, and telemetry streams never stop growing.
+SHARED_LANES = (stream_pb2.LANE_CONTROL, stream_pb2.LANE_STATE)
+
+
+def snapshot(cluster: Cluster, replica: str) -> Snapshot:
+    """Reads the state of a replica. Raises `Refused` if it does not answer."""
+    with cluster.client(replica) as client:
+        streams = client.call(controller_pb2.ListStreamsRequest()).streams
+        policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies
+        commands = client.fetch_all(command_pb2.ListCommandsRequest()).commands
+        attention = client.fetch_all(attention_pb2.ListAttentionItemsRequest())
+    alerts = [
+        (
+            attention_pb2.AttentionKind.Name(item.kind).removeprefix("ATTENTION_KIND_"),
+            f"{item.resource}: {item.cause}",
+        )
+        for item in attention.items
+    ]
+    if not attention.complete:
+        alerts.append(("UNKNOWN", "the attention queue is incomplete"))
+    return Snapshot(
+        replica,
+        policies={each.id: f"{each.spec.version} {each.etag}" for each in policies},
+        commands={each.action.run_script.script: _delivery_state(each) for each in commands},
+        streams={
+            text_format.MessageToString(
+                each.stream, as_one_line=True
+            ): f"{each.applied} {each.chain_hash}"
+            for each in streams
+            if each.stream.lane in SHARED_LANES
+        },
+        alerts=tuple(alerts),
+    )
+
+
+def _delivery_state(command: command_pb2.Command) -> str:
+    """Each command has one target, so exactly one of its counts is set."""
+    return ",".join(field.name for field, _ in command.deliveries.ListFields())
+
+
+def watch_disks(cluster: Cluster, history: History, stop: threading.Event) -> None:
+    """Records new certificates and script executions, for the last time after `stop` has been set."""
+    issued: dict[str, datetime] = {}
+    recorded_count, is_last = 0, False
+    while not is_last:
+        is_last = stop.wait(2)
+        executions = cluster.executions()
+        history.record(*map(Executed, executions[recorded_count:]))
+        recorded_count = len(executions)
+        for holder, directory in cluster.certificate_directories().items():
+            with suppress(FilesUnusable):  # The host is being restored.
+                current = issue_time(TrustFiles.in_directory(directory).read().leaf)
+                if holder not in issued or current > issued[holder]:
+                    issued[holder] = current
+                    history.record(Certified(holder))

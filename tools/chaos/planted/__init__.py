@@ -1,0 +1,1 @@
+"""Entry points that patch a bug into a real program, to prove that a chaos run detects it."""

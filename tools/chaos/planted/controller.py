@@ -1,0 +1,21 @@
+"""A controller that acknowledges every tenth policy without storing it."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from controller.main import main
+from controller.replica.writes import Executed, Forwarded, WriteCall, Writer
+
+_execute = Writer.execute
+
+
+async def _execute_or_drop(writer: Writer, call: WriteCall) -> Executed | Forwarded:
+    if call.method.endswith("/CreatePolicy") and call.request_id.endswith("0"):
+        return Forwarded(b"")
+    return await _execute(writer, call)
+
+
+if __name__ == "__main__":
+    with patch.object(Writer, "execute", _execute_or_drop):
+        main()
