@@ -40,6 +40,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.readmodel.store.connections import StoreError, StoreInUse
 from controller.replica.genesis import make_genesis
 from controller.rpc.health import LIVENESS, is_serving
+from controller.rpc.health_listener import LIVE_PATH, READY_PATH, passes_check
 from controller.telemetry import gc_tuning, logs
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.trust.channels import ClientTls
@@ -181,10 +182,16 @@ def _health_of(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
         else ClientTls.of(credentials.current, credentials.current.controller_name())
     )
     try:
-        if is_serving(address, tls, LIVENESS if liveness else ""):
-            return 0, "it runs" if liveness else "it serves"
+        if config.listen.health_address:
+            is_healthy = passes_check(address, LIVE_PATH if liveness else READY_PATH)
+        else:
+            is_healthy = is_serving(address, tls, LIVENESS if liveness else "")
+    except OSError as error:
+        return 1, f"no answer at {address}: {error.strerror or error}"
     except grpc.RpcError as error:
         return 1, f"no answer at {address}: {error.details()}"
+    if is_healthy:
+        return 0, "it runs" if liveness else "it serves"
     return EXIT_NOT_NOW, "it runs, but cannot read its log now"
 
 

@@ -74,7 +74,7 @@ class ListenSection:
     people_address: Address = ""
     #: Listener for channelz. Empty: no such listener.
     admin_address: LoopbackAddress = ""
-    #: Listener for health checks only, without TLS, for load balancers and Kubernetes. Empty: no such listener.
+    #: Plain HTTP listener for the health checks `/livez`, `/readyz` and `/leader`. Empty: no such listener.
     health_address: Address = ""
     #: Listener for machines without a certificate, or with an expired one. Empty: no such listener.
     enrollment_address: Address = ""

@@ -55,11 +55,6 @@ class HealthStatus:
         """Adds the health service to a server."""
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
-    async def begin_replay(self) -> None:
-        """Reports that the process is alive but not ready. The other listeners stay closed until it is ready."""
-        await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
-        await self._servicer.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
-
     async def begin(self) -> None:
         """Reports the first status. Called when the listener begins to serve."""
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)

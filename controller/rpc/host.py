@@ -209,7 +209,7 @@ class Host:
         await self.listeners.open()
         for start in self._on_serving:
             await start()
-        await self.listeners.report_ready()
+        self.listeners.report_ready()
         _log.info("serving", extra={"address": self.config.listen.address})
         self._is_serving.set_result(None)
 

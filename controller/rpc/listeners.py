@@ -45,7 +45,7 @@ class Listeners:
         #: The port that `listen.address` is bound to; 0 before `open`.
         self.port = 0
         self._health = HealthStatus(replica.freshness)
-        self._probes = HealthListener(replica.freshness, self._addresses.health_address)
+        self._probes = HealthListener(replica, self._addresses.health_address)
         reads = CurrentReads(replica)
 
         def server_for(callers: Authenticator | None, *options: tuple[str, int]) -> grpc.aio.Server:
@@ -76,7 +76,7 @@ class Listeners:
 
     async def run(self) -> None:
         """Keeps the reported health up to date until cancelled."""
-        await asyncio.gather(self._health.run(), self._probes.status.run())
+        await self._health.run()
 
     async def report_alive(self) -> None:
         """Opens the port for health checks, which reports that the replica is not ready yet. Raises `OSError`."""
@@ -97,16 +97,17 @@ class Listeners:
             channelz.add_channelz_servicer(self._admin)
             await listen(self._admin, "listen.admin_address", addresses.admin_address)
 
-    async def report_ready(self) -> None:
+    def report_ready(self) -> None:
         """Reports at the port for health checks that the replica serves."""
-        await self._probes.status.begin()
+        self._probes.is_serving = True
 
     async def stop(self) -> None:
         """Closes all ports. Calls in progress get `STOP_GRACE_S` to finish."""
+        self._probes.is_serving = False
         await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._servers))
         if self._admin is not None:
             await self._admin.stop(STOP_GRACE_S)
-        await self._probes.stop()
+        self._probes.close()
 
     def _add_health_and_reflection(self) -> None:
         self._health.names += [*self.services.names, *self._streams.names]

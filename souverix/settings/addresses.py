@@ -34,10 +34,14 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
+def is_wildcard(host: str) -> bool:
+    """Tells whether a host, without brackets, stands for all addresses of this machine."""
+    return address_of(host, 0).removesuffix(":0") in _WILDCARDS
+
+
 def is_host(text: str) -> bool:
     """Tells whether a text is a DNS name or an IP address that others can dial."""
-    is_wildcard = address_of(text, 0).removesuffix(":0") in _WILDCARDS
-    return bool(_DNS_NAME.fullmatch(text) or is_ip_address(text)) and not is_wildcard
+    return bool(_DNS_NAME.fullmatch(text) or is_ip_address(text)) and not is_wildcard(text)
 
 
 def address_of(host: str, port: int | str) -> str:

@@ -133,12 +133,12 @@ spec:
             {{- end }}
           # A replica that cannot read its log is not ready, but must not be restarted. So it has two probes.
           livenessProbe:
-            grpc: {port: 7402, service: liveness}
+            httpGet: {port: health, path: /livez}
             initialDelaySeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
-            grpc: {port: 7402}
+            httpGet: {port: health, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{- toYaml $own.resources | nindent 12 }}
