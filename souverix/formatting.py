@@ -87,6 +87,32 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{ending}"
 
 
+def format_fault_tolerance(failures: int | None) -> str:
+    """Describes how many more failures a controller survives. None means unknown."""
+    if failures == 0:
+        return "fault tolerance 0 (one more failure can stop writes)"
+    return f"fault tolerance {failures or 'unknown'}"
+
+
+def format_availability(reply: Any) -> str:
+    """Summarizes a `ListReplicasResponse`: "3 of 3 replicas up, fault tolerance 1"."""
+    states = [enum_field_name(each, "liveness") for each in reply.replicas]
+    replicas = f"{states.count('UP')} of {counted(len(states), 'replica')} up"
+    return ", ".join(
+        [
+            replicas if all(states) else "etcd is unreachable",
+            *(
+                f"etcd endpoint {each.address} down"
+                for each in reply.etcd_endpoints
+                if enum_field_name(each, "liveness") == "DOWN"
+            ),
+            format_fault_tolerance(
+                reply.fault_tolerance if reply.HasField("fault_tolerance") else None
+            ),
+        ]
+    )
+
+
 def enum_prefix(descriptor: Any) -> str:
     """Returns what the values of a protobuf enum begin with, such as "CONNECTIVITY_MODE_"."""
     return str(descriptor.values_by_number[0].name).removesuffix("UNSPECIFIED")

@@ -30,6 +30,8 @@ class Layout:
         self.records = f"{prefix}/records/".encode()
         #: Prefix of the keys that tell where each replica is reached.
         self.replicas = f"{prefix}/replicas/".encode()
+        #: Prefix of the leased keys of the replicas that are up.
+        self.alive = f"{prefix}/alive/".encode()
         #: Prefix of all commits.
         self.commits = f"{prefix}/log/".encode()
 

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+from contextlib import suppress
+
 from controller.eventlog.errors import OutcomeUnknown
 from controller.eventlog.etcd import errors as etcd_errors
-from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
+from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end, put
+from controller.eventlog.etcd.connection import EndpointHealth
 from controller.eventlog.etcd_layout import Layout, as_log_errors
 from souverix.etcdrpc import etcdrpc_pb2 as pb
+
+#: How long a stopping replica tries to revoke its liveness lease. Otherwise, the lease expires.
+REVOKE_TIMEOUT_S = 1.0
 
 
 class EtcdReplicas:
@@ -28,9 +36,35 @@ class EtcdReplicas:
         with as_log_errors():
             await self._etcd.put(self._layout.replicas + replica.encode(), record)
 
+    async def keep_alive(self, replica: str, ttl_s: float) -> None:
+        """Marks `replica` as up until cancelled. Returns if its lease could not be renewed for `ttl_s`."""
+        with as_log_errors():
+            lease = await self._etcd.grant(math.ceil(ttl_s))
+            try:
+                lease.keep_alive()
+                key = self._layout.alive + replica.encode()
+                await self._etcd.txn([], [put(key, b"", lease.lease_id)])
+                await lease.lost()
+            finally:
+                with suppress(etcd_errors.EtcdError, TimeoutError):
+                    async with asyncio.timeout(REVOKE_TIMEOUT_S):
+                        await lease.revoke()
+
+    async def alive(self, limit: int) -> set[str]:
+        """Returns the IDs of the first `limit` replicas that are up."""
+        prefix = self._layout.alive
+        with as_log_errors():
+            reply = await self._etcd.range(prefix, prefix_end(prefix), limit=limit)
+        return {each.key.removeprefix(prefix).decode() for each in reply.kvs}
+
+    async def probe_endpoints(self) -> dict[str, EndpointHealth]:
+        """Returns the health of each configured endpoint, by address."""
+        with as_log_errors():
+            return await self._etcd.probe_endpoints(self._layout.head)
+
     async def delete(self, replica: str) -> None:
         """Deletes the record of a replica, and how far it has archived the log."""
-        keys = (self._layout.replicas, self._layout.archived)
+        keys = (self._layout.replicas, self._layout.alive, self._layout.archived)
         with as_log_errors():
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
 
@@ -40,7 +74,12 @@ class EtcdReplicas:
             reply = await self._etcd.call(
                 lambda member: member.cluster.MemberList, pb.MemberListRequest(), write=False
             )
-        return {each.peerURLs[0].removeprefix("https://"): each for each in reply.members}
+        # etcd's gRPC proxy lists itself as a member without peer URLs.
+        return {
+            each.peerURLs[0].removeprefix("https://"): each
+            for each in reply.members
+            if each.peerURLs
+        }
 
     async def add_learner(self, address: str) -> None:
         """Adds a member that does not count for the majority, so that a host that never starts stops nobody."""

@@ -33,7 +33,8 @@ class ReplicaDirectory:
         store = log.store if isinstance(log, ArchivedLog) else log
         #: None with SQLite.
         self.etcd = store.replicas if isinstance(store, EtcdLog) else None
-        self._own = replica_pb2.Replica(
+        #: This replica's record.
+        self.own = replica_pb2.Replica(
             id=config.controller.replica,
             address=config.listen.advertised(config.listen.address),
             enrollment_address=config.listen.advertised(config.listen.enrollment_address),
@@ -44,10 +45,15 @@ class ReplicaDirectory:
         """Returns the replicas, by id and in its order. Raises `LogError`."""
         records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
         others = [
-            each for each in map(replica_pb2.Replica.FromString, records) if each.id != self._own.id
+            each for each in map(replica_pb2.Replica.FromString, records) if each.id != self.own.id
         ]
-        replicas = sorted([self._own, *others[: MAX_REPLICAS - 1]], key=lambda each: each.id)
+        replicas = sorted([self.own, *others[: MAX_REPLICAS - 1]], key=lambda each: each.id)
         return {each.id: each for each in replicas}
+
+    async def live_replicas(self) -> set[str]:
+        """Returns the IDs of the replicas that are up, including this one. Raises `LogError`."""
+        leased = await self.etcd.alive(MAX_REPLICAS) if self.etcd is not None else set()
+        return leased | {self.own.id}
 
     async def addresses(self) -> replica_pb2.ReplicaAddresses:
         """Returns the addresses of all replicas. Raises `LogError`."""
@@ -58,23 +64,24 @@ class ReplicaDirectory:
         )
 
     async def run(self) -> None:
-        """Registers this replica once its log is read."""
+        """Registers this replica once its log is read, and holds its liveness lease until cancelled."""
         await self._replica.replayed()
         logged_error = ""
         config = self._replica.config
         while self.etcd is not None:
-            if not self._own.address:
-                self._own.local_address = await asyncio.to_thread(
+            if not self.own.address:
+                self.own.local_address = await asyncio.to_thread(
                     _local_address, config.log.endpoints, config.listen.address
                 )
             try:
-                await self.etcd.put(self._own.id, self._own.SerializeToString())
-                return
+                await self.etcd.put(self.own.id, self.own.SerializeToString())
+                await self.etcd.keep_alive(self.own.id, config.log.lease_ttl_s)
+                logged_error = ""
             except LogError as error:
                 if str(error) != logged_error:
                     logged_error = str(error)
                     _log.warning("failed to register this replica", extra={"error": logged_error})
-            await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_S)
 
 
 def _local_address(endpoints: Sequence[str], listen_address: str) -> str:

@@ -164,10 +164,17 @@ CONFLICTS_OPEN = Metric(
     "souverix.conflicts.open", "gauge", "{conflict}", "Keys with an unresolved conflict"
 )
 LEADERSHIP = Metric(
-    "souverix.leadership.held", "gauge", "1", "1 if this replica is the leader, otherwise 0"
+    "souverix.leadership.held", "gauge", "{lease}", "1 if this replica is the leader, otherwise 0"
 )
 FENCING_TOKEN = Metric(
-    "souverix.leadership.fencing_token", "gauge", "1", "Fencing token; 0 on a standby replica"
+    "souverix.leadership.fencing_token", "gauge", "{token}", "Fencing token; 0 on a standby replica"
+)
+REPLICA_UP = Metric(
+    "souverix.replica.up",
+    "gauge",
+    "{replica}",
+    "1 for each replica of this controller that is up, otherwise 0; absent while etcd is unreachable",
+    ("souverix.replica",),
 )
 LOOP_LAG = Metric(
     "souverix.event_loop.lag", "gauge", "s", "Longest event loop delay since the last reading"

@@ -36,9 +36,9 @@ MODES: dict[int, ModeStyle] = {
 }
 
 _TONES = {
-    "good": {"ok", "healthy", "in spec", "succeeded", "completed", "approved"},
+    "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
     "warn": {"degraded", "drifting", "paused", "pending", "unusual", "medium"},
-    "bad": {"failed", "stuck", "rolled back", "quarantined", "refused", "critical", "high"},
+    "bad": {"failed", "down", "stuck", "rolled back", "quarantined", "refused", "critical", "high"},
 }
 
 _ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}

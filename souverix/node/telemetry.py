@@ -21,7 +21,7 @@ BACKLOG = Metric(
 LINKED = Metric(
     "souverix.agent.linked",
     "gauge",
-    "1",
+    "{link}",
     "1 if the agent is connected to its controller, otherwise 0",
 )
 AGENT_METRICS = (BACKLOG, LINKED)

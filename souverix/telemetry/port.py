@@ -57,7 +57,7 @@ class Metric(NamedTuple):
 
     name: str
     kind: Literal["counter", "histogram", "gauge"]
-    #: UCUM unit: "s", "By", "{event}".
+    #: UCUM unit: "s", "By", "{event}". Never "1", for which only a collector appends `_ratio` to the name.
     unit: str
     description: str
     #: Names of its attributes. Each must have few values (a method, a domain, a peer), so never a node.

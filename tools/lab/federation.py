@@ -172,9 +172,10 @@ class LocalFederation(LocalLayout):
             kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}"
         )
         token = self._create_token(domain, spec)
-        self.run(
-            f"{domain}/join", "controller.main", "join", token, *self.host_options(domain, replica)
-        )
+        options = self.host_options(domain, replica)
+        if self.plan(domain).log == "embedded":
+            options.append(f"--member-port={self._port(f'{domain}/r{replica}/member')}")
+        self.run(f"{domain}/join", "controller.main", "join", token, *options)
 
     def enroll(self, domain: str, kind: Kind, name: str) -> Path:
         """Returns the certificate directory of a node or relay. With `Setup.JOIN`, a new one enrolls with a token."""

@@ -10,6 +10,7 @@ import random
 import re
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -86,6 +87,16 @@ class Member:
     maintenance: Any
     cluster: Any
     auth: Any
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointHealth:
+    """The result of probing one endpoint."""
+
+    #: Whether a member that has an etcd leader answered.
+    is_up: bool
+    #: None if the endpoint is down, or has rejected the probe.
+    member_id: int | None = None
 
 
 class RetryBackoff:
@@ -207,6 +218,31 @@ class Connection:
         except TimeoutError as error:
             text = "; ".join(f"{address}: {failure}" for address, failure in self._failures.items())
             raise EtcdUnavailable(f"no etcd member answers ({text or 'none in time'})") from error
+
+    async def probe_endpoints(self, key: bytes) -> dict[str, EndpointHealth]:
+        """Return the health of every endpoint, by address. This only requires permission to read `key`.
+
+        Raises EtcdRefused if the TLS files cannot be read.
+        """
+        results = await asyncio.gather(*(self._probe(address, key) for address in self._addresses))
+        return dict(zip(self._addresses, results, strict=True))
+
+    async def _probe(self, address: str, key: bytes) -> EndpointHealth:
+        # Learners serve only serializable reads. The metadata makes a partitioned member reject them.
+        request, token = pb.RangeRequest(key=key, serializable=True), self._token
+        member = self._open_channel(address)
+        try:
+            reply = await member.kv.Range(request, timeout=TRY_TIMEOUT_S, metadata=self.metadata)
+        except AioRpcError as error:
+            failure = translate(error)
+            if isinstance(failure, TokenStale):
+                # A restarted member has forgotten the token. The next probe uses a new one.
+                with suppress(EtcdError):
+                    await self._log_in(token, time.monotonic() + TRY_TIMEOUT_S)
+            return EndpointHealth(is_up=not isinstance(failure, NotProposed | AnswerMissing))
+        finally:
+            await member.channel.close()
+        return EndpointHealth(is_up=True, member_id=reply.header.member_id)
 
     def mark_unhealthy(self, member: Member) -> None:
         """Use another member from now on, because this one did not answer."""

@@ -78,8 +78,7 @@ class Lease:
         self._lost.set()
         if self._keep_alive_task is not None:
             self._keep_alive_task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._keep_alive_task
+            await asyncio.wait([self._keep_alive_task])
             self._keep_alive_task = None
 
     async def revoke(self) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.local_log import is_shared
 from controller.features.replicas.api import ReplicaMethods
+from controller.features.replicas.availability import AvailabilityMonitor
 from controller.features.replicas.content import ContentMethods
 from controller.features.replicas.copying import Copying
 from controller.features.replicas.reconciler import ReplicaReconciler
-from controller.fleet.attention.signals import CopiesSignal
+from controller.fleet.attention.signals import AvailabilitySignal, CopiesSignal
 from controller.replica.directory import ReplicaDirectory
 from controller.rpc.host import Host
 from souverix.internal.v1 import content_pb2
@@ -24,7 +25,11 @@ def install(host: Host) -> None:
     host.run_on_leader(reconciler, needs_signing_key=False)
     content = ContentMethods(host.replica, host.blobs, host.payloads, host.links.feeds)
     host.serve(content_pb2, content, machines_only=True)
-    host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content))
+    availability = AvailabilityMonitor(host.replica, directory)
+    host.run_always(availability)
+    host.signals.provide(AvailabilitySignal, availability.signals)
+    host.add_gauges(availability.gauges)
+    host.serve(replica_pb2, ReplicaMethods(host.replica, directory, content, availability))
     if is_shared(host.config):
         copying = Copying(
             host.replica, directory, host.blobs, host.payloads, host.issuer, host.links.feeds

@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.auth.caller import Caller
 from controller.errors.exceptions import WriteOutcomeUnknown, partial_write
 from controller.eventlog.errors import LogError, OutcomeUnknown
+from controller.features.replicas.availability import AvailabilityMonitor
 from controller.features.replicas.content import ContentMethods
 from controller.fleet.audit.entries import write_audit
 from controller.replica.directory import ReplicaDirectory
@@ -18,32 +19,25 @@ class ReplicaMethods(Part):
     """The methods of one replica."""
 
     def __init__(
-        self, replica: Replica, directory: ReplicaDirectory, content: ContentMethods
+        self,
+        replica: Replica,
+        directory: ReplicaDirectory,
+        content: ContentMethods,
+        availability: AvailabilityMonitor,
     ) -> None:
         super().__init__(replica)
+        self._availability = availability
         self._content = content
         self._directory = directory
 
     async def list_replicas(
         self, request: replica_pb2.ListReplicasRequest, caller: Caller
     ) -> replica_pb2.ListReplicasResponse:
-        """Returns the replicas. Raises `LogError`."""
-        etcd = self._directory.etcd
-        has_members = etcd is not None and self._replica.config.log.member_address
-        members = await etcd.members() if etcd is not None and has_members else {}
-        leader = (await self._replica.log.current_leader() or "").partition("@")[0]
-        response = replica_pb2.ListReplicasResponse(
-            replicas=(await self._directory.read()).values()
-        )
+        """Returns the replicas with their liveness, and the remaining fault tolerance."""
+        response = await self._availability.observe()
         lacking = self._content.lacking()
         for each in response.replicas:
             each.lacks_content = lacking.get(each.id, "")
-            each.is_leader = each.id == leader
-            if (member := members.get(each.member_address)) is not None:
-                learner, voter = replica_pb2.MEMBER_STATE_LEARNER, replica_pb2.MEMBER_STATE_VOTER
-                each.member_state = learner if member.isLearner else voter
-            elif has_members:
-                each.member_state = replica_pb2.MEMBER_STATE_ABSENT
         return response
 
     async def delete_replica(

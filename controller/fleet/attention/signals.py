@@ -63,6 +63,15 @@ class CopiesSignal(NamedTuple):
     reason: str
 
 
+class AvailabilitySignal(NamedTuple):
+    """The replicas and external etcd endpoints of this controller that are down."""
+
+    down_replicas: Sequence[str]
+    down_endpoints: Sequence[str]
+    #: How many more failures the controller survives; None if unknown.
+    fault_tolerance: int | None
+
+
 class ProviderKeysSignal(NamedTuple):
     """The keys of the OpenID provider at a replica."""
 

@@ -30,6 +30,7 @@ _NODE = Step("Open the node", "/nodes/{id}")
 _AUTHORITY = Step("See who decides", "authority")
 _AUDIT = Step("Read the audit log", "audit")
 _CONTROLLERS = Step("See the controllers", "graph")
+_REPLICAS = Step("See the replicas", "/replicas")
 
 #: By the label of the kind. Other kinds are about a node, and lead to it.
 STEPS = {
@@ -55,6 +56,8 @@ STEPS = {
     "events dropped": Step("See what was dropped", "audit?reason=EVENTS_DROPPED"),
     "provider keys stale": Step("See refused sign-ins", "audit?reason=TOKEN_KEY_UNKNOWN"),
     "writes not moved": Step("See the late changes", "/domains/{id}/audit"),
+    "replica down": _REPLICAS,
+    "etcd member down": _REPLICAS,
     "authority mismatch": _AUTHORITY,
     "authority transfer pending": _AUTHORITY,
     "settings differ": _AUTHORITY,

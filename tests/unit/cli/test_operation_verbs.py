@@ -21,6 +21,7 @@ from souverix.v1 import (
     controller_pb2,
     domain_pb2,
     node_pb2,
+    replica_pb2,
     stream_pb2,
 )
 from souverix.v1.receipt_pb2 import WriteReceipt
@@ -232,6 +233,7 @@ def script_federation(controller: ScriptedController) -> None:
         domain_pb2.ListDomainsResponse(domains=domains),
     )
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse(peers=[peer]))
+    controller.on(replica_pb2.ListReplicasRequest, replica_pb2.ListReplicasResponse())
 
 
 async def test_federation_status_draws_the_tree_with_authority_and_debt(
@@ -257,7 +259,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         assert part in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80
     as_json = await ctl("federation", "status", "-o", "json", "--server", address)
-    assert set(json.loads(as_json.out)) == {"status", "topology", "peers"}
+    assert set(json.loads(as_json.out)) == {"status", "availability", "topology", "peers"}
 
 
 async def test_peers_streams_and_authority_are_listed(

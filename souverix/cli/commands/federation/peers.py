@@ -37,9 +37,15 @@ from souverix.cli.results import (
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
 from souverix.client.errors import Refused, WaitedTooLong
-from souverix.formatting import counted, enum_field_name, format_duration, format_size
+from souverix.formatting import (
+    counted,
+    enum_field_name,
+    format_availability,
+    format_duration,
+    format_size,
+)
 from souverix.settings.options import option
-from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
+from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, replica_pb2
 
 
 def _origin(row: Any) -> str:
@@ -229,11 +235,12 @@ def status(session: Session, domain: str) -> None:
     """
     controller_status = session.connection.call(controller_pb2.GetStatusRequest())
     topology = fetch_domains(session, domain)
-    peers = _visible_peers(session)
+    peers, replicas = _visible_peers_and_replicas(session)
     if not session.output.is_table:
         session.output.document(
             {
                 "status": as_document(controller_status),
+                "availability": as_document(replicas),
                 "topology": as_document(topology),
                 "peers": as_document(peers),
             }
@@ -259,6 +266,8 @@ def status(session: Session, domain: str) -> None:
         )
     else:
         session.output.line(f"lease holder {controller_status.leader_address or 'unknown'}")
+    if replicas.replicas:
+        session.output.line(format_availability(replicas))
     session.output.line(
         f"log {controller_status.log_kind or '-'}",
         f"incarnation {controller_status.incarnation}",
@@ -283,18 +292,21 @@ def status(session: Session, domain: str) -> None:
         session.output.show(tree)
 
 
-def _visible_peers(session: Session) -> controller_pb2.ListPeersResponse:
-    """Returns the links of the controller, or none if the caller may not see them."""
+def _visible_peers_and_replicas(
+    session: Session,
+) -> tuple[controller_pb2.ListPeersResponse, replica_pb2.ListReplicasResponse]:
+    """Returns the controller's links and replicas, or empty lists if the caller may not see them."""
+    call = session.connection.call
     try:
-        return session.connection.call(controller_pb2.ListPeersRequest())
+        return call(controller_pb2.ListPeersRequest()), call(replica_pb2.ListReplicasRequest())
     except Refused as refused:
         if refused.code is not StatusCode.PERMISSION_DENIED:
             raise
         session.output.note(
-            "links are hidden: they are shown only to callers with a role in the controller's own"
+            "replicas and links are hidden: they are shown only to callers with a role in the controller's own"
             " domain"
         )
-        return controller_pb2.ListPeersResponse()
+        return controller_pb2.ListPeersResponse(), replica_pb2.ListReplicasResponse()
 
 
 @group.command("topology", short_help="Show the tree of domains.")

@@ -12,11 +12,15 @@ from souverix.cli.options import reason_of_calls
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present
 from souverix.cli.session import Session
+from souverix.formatting import enum_field_name, format_availability
 from souverix.v1 import replica_pb2
 
 REPLICAS: Columns = {
     "REPLICA": "id",
-    "LEADER": lambda replica: "yes" if replica.is_leader else "no",
+    "LEADER": lambda replica: (
+        ("yes" if replica.is_leader else "no") if replica.liveness else "unknown"
+    ),
+    "STATUS": lambda replica: enum_field_name(replica, "liveness") or "unknown",
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",
@@ -27,15 +31,17 @@ REPLICAS: Columns = {
 @verbs.get.command("replicas")
 @listing.options(replica_pb2.ListReplicasRequest)
 def list_replicas(session: Session, **given: Any) -> None:
-    """List the replicas of the controller that you ask, with the addresses that its agents and children learn.
+    """List the replicas of the controller that you ask, with their status and the remaining fault tolerance.
 
-    A replica is listed until it is deleted, also while it does not run. LACKS CONTENT says why one is not known to have
-    all blobs and payloads of the replica that answers.
+    A replica that is stopped, hung or cannot reach etcd is listed as DOWN until it recovers or is deleted. LACKS
+    CONTENT says why a replica is not known to have all blobs and payloads of the replica that answers.
 
     \b
     souverixctl get replicas
     """
-    send_list(session, replica_pb2.ListReplicasRequest(), given, REPLICAS, "no replicas")
+    reply = send_list(session, replica_pb2.ListReplicasRequest(), given, REPLICAS, "no replicas")
+    if session.output.is_table:
+        session.output.note(format_availability(reply))
 
 
 @verbs.delete.command("replica")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 from controller.telemetry import catalogue
+from souverix.node.telemetry import AGENT_METRICS, RELAY_METRICS
 
 
 def test_no_metric_is_told_apart_by_node() -> None:
@@ -11,9 +14,17 @@ def test_no_metric_is_told_apart_by_node() -> None:
         "souverix.backlog.kind", "souverix.connectivity.mode", "souverix.drift.state",
         "souverix.log.store.state", "souverix.certificate.bearer", "souverix.reconciler",
         "souverix.rollout", "souverix.rollout.node.state", "souverix.attention.kind", "souverix.attention.severity",
-        "souverix.receiver", "souverix.feed.ecosystem", "souverix.vulnerability.class",
+        "souverix.receiver", "souverix.feed.ecosystem", "souverix.vulnerability.class", "souverix.replica",
     }  # fmt: skip
     assert {name for metric in catalogue.METRICS for name in metric.attributes} <= allowed
+
+
+def test_units_give_the_same_name_when_scraped_and_behind_a_collector() -> None:
+    """Before you allow another unit, compare both routes with `.ci/release monitoring`."""
+    for metric in (*catalogue.METRICS, *AGENT_METRICS, *RELAY_METRICS):
+        assert re.fullmatch(r"s|By|\{\w+\}", metric.unit), metric.name
+        # Exporters also disagree on names that already contain a suffix.
+        assert not re.search(r"[._](seconds|bytes|total|ratio)", metric.name)
 
 
 def test_names_are_unique_and_histograms_have_buckets() -> None:

@@ -1,0 +1,159 @@
+"""Determines which replicas are up, and how many more failures the controller is certain to survive.
+
+A controller accepts writes while one replica is up and etcd has a quorum, so its fault tolerance is the smaller of two
+margins. For example, three replicas on a three-member etcd have two spare replicas but one spare voter, and tolerate
+one failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+
+from controller.eventlog.errors import LogError, LogRefused
+from controller.eventlog.etcd.connection import EndpointHealth
+from controller.eventlog.etcd_replicas import EtcdReplicas
+from controller.fleet.attention.signals import AvailabilitySignal
+from controller.replica.directory import ReplicaDirectory
+from controller.replica.replica import Replica
+from controller.telemetry import catalogue
+from souverix.etcdrpc.etcdrpc_pb2 import Member
+from souverix.v1 import replica_pb2
+from souverix.v1.replica_pb2 import LIVENESS_DOWN, LIVENESS_UP, ListReplicasResponse
+
+POLL_INTERVAL_S = 5.0
+
+#: After this time, etcd counts as unreachable. It is shorter than a client's default timeout.
+READ_TIMEOUT_S = 5.0
+
+#: How long a replica or endpoint must be down before it needs attention, so that a quick restart raises no item.
+GRACE_PERIOD_S = 15.0
+
+
+class AvailabilityMonitor:
+    """One replica's view of all replicas and of etcd. Standbys run it too, so attention items survive a failover."""
+
+    def __init__(self, replica: Replica, directory: ReplicaDirectory) -> None:
+        self._replica = replica
+        self._directory = directory
+        self._endpoints: Mapping[str, EndpointHealth] = {}
+        self._last_known = ListReplicasResponse(replicas=[directory.own])
+        #: Monotonic times, by replica ID or endpoint address.
+        self._down_since_s: dict[str, float] = {}
+        self._is_current = False
+
+    async def run(self) -> None:
+        """Keeps the signals, gauges and endpoint health up to date until cancelled."""
+        await self._replica.replayed()
+        await self.observe()
+        while (etcd := self._directory.etcd) is not None:
+            if self._replica.config.log.endpoints:
+                try:
+                    self._endpoints = await etcd.probe_endpoints()
+                except LogError:
+                    self._endpoints = {}
+            await self.observe()
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def observe(self) -> ListReplicasResponse:
+        """Returns the current view. If etcd is unreachable, lists the last known replicas with unknown liveness."""
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                view = await self._read()
+        except (LogError, TimeoutError):
+            self._is_current = False
+            view = ListReplicasResponse(replicas=self._last_known.replicas)
+            for replica in view.replicas:
+                replica.ClearField("liveness")
+                replica.ClearField("is_leader")
+        else:
+            self._is_current = True
+            self._last_known.CopyFrom(view)
+        view.etcd_endpoints.extend(
+            replica_pb2.EtcdEndpoint(
+                address=address, liveness=LIVENESS_UP if health.is_up else LIVENESS_DOWN
+            )
+            for address, health in self._endpoints.items()
+        )
+        # A replica that was down keeps its attention item until it is known to have recovered.
+        down = [each.id for each in self._last_known.replicas if each.liveness == LIVENESS_DOWN]
+        down += [address for address, health in self._endpoints.items() if not health.is_up]
+        self._down_since_s = {name: self._down_since_s.get(name, time.monotonic()) for name in down}
+        return view
+
+    def signals(self) -> Iterator[AvailabilitySignal]:
+        """Yields the replicas and endpoints that have been down for longer than the grace period."""
+        cutoff_s, view = time.monotonic() - GRACE_PERIOD_S, self._last_known
+        down = [name for name, since_s in self._down_since_s.items() if since_s <= cutoff_s]
+        is_known = self._is_current and view.HasField("fault_tolerance")
+        yield AvailabilitySignal(
+            down_replicas=[each.id for each in view.replicas if each.id in down],
+            down_endpoints=[name for name in down if name in self._endpoints],
+            fault_tolerance=view.fault_tolerance if is_known else None,
+        )
+
+    def gauges(self) -> Iterator[catalogue.GaugeValue]:
+        """Yields the liveness of each replica, if it is known."""
+        if self._is_current:
+            for replica in self._last_known.replicas:
+                yield catalogue.REPLICA_UP, int(replica.liveness == LIVENESS_UP), replica.id
+
+    async def _read(self) -> ListReplicasResponse:
+        etcd = self._directory.etcd
+        view = ListReplicasResponse(replicas=(await self._directory.read()).values())
+        live = await self._directory.live_replicas()
+        leader = (await self._replica.log.current_leader() or "").partition("@")[0]
+        for replica in view.replicas:
+            replica.liveness = LIVENESS_UP if replica.id in live else LIVENESS_DOWN
+            replica.is_leader = replica.id == leader
+        spare_replicas = sum(replica.id in live for replica in view.replicas) - 1
+        spare_voters = 0 if etcd is None else await self._read_members(etcd, view.replicas)
+        if spare_voters is not None:
+            view.fault_tolerance = min(spare_replicas, spare_voters)
+        elif spare_replicas == 0:
+            view.fault_tolerance = 0
+        return view
+
+    async def _read_members(
+        self, etcd: EtcdReplicas, replicas: Collection[replica_pb2.Replica]
+    ) -> int | None:
+        """Sets the member state of `replicas`. Returns how many voters etcd can still lose, or None if unknown."""
+        if not self._replica.config.log.member_address:
+            with suppress(LogRefused):
+                return spare_external_voters((await etcd.members()).values(), self._endpoints)
+            return None
+        members, healthy = await etcd.members(), 0
+        for replica in replicas:
+            if (member := members.get(replica.member_address)) is None:
+                replica.member_state = replica_pb2.MEMBER_STATE_ABSENT
+            elif member.isLearner:
+                replica.member_state = replica_pb2.MEMBER_STATE_LEARNER
+            else:
+                replica.member_state = replica_pb2.MEMBER_STATE_VOTER
+                # A replica renews its lease through its own member, which proves that both work.
+                healthy += replica.liveness == LIVENESS_UP
+        return _beyond_quorum(healthy, sum(not each.isLearner for each in members.values()))
+
+
+def spare_external_voters(
+    members: Collection[Member], endpoints: Mapping[str, EndpointHealth]
+) -> int | None:
+    """Returns how many voters an external etcd can still lose, or None if `endpoints` do not account for every voter.
+
+    A voter is healthy if it has answered at an endpoint, and down if an endpoint among its client URLs has failed.
+    """
+    answered = {health.member_id for health in endpoints.values()}
+    failed = {address for address, health in endpoints.items() if not health.is_up}
+    voters = [member for member in members if not member.isLearner]
+    silent = [voter for voter in voters if voter.ID not in answered]
+    if not voters or any(
+        failed.isdisjoint(url.rpartition("://")[2] for url in voter.clientURLs) for voter in silent
+    ):
+        return None
+    return _beyond_quorum(len(voters) - len(silent), len(voters))
+
+
+def _beyond_quorum(healthy: int, voters: int) -> int:
+    return max(0, healthy - (voters // 2 + 1))
