@@ -2,35 +2,64 @@
 #
 # Several controllers know the same problem, and each of them has several replicas. So most rules take the highest value
 # that any of them reports.
+#
+# The rules work whether Prometheus scrapes the replicas directly, or an OpenTelemetry Collector (with `honor_labels`).
 groups:
   - name: souverix
     rules:
-      # A replica that is down does not say whose it is. This series remembers it for as long as the target is scraped.
+      # The replicas that report metrics now. During an upgrade, a collector has two `target_info` series for a replica.
       - record: souverix:replica:info
+        expr: group by (job, instance, souverix_controller) (target_info{souverix_controller!=""})
+
+      # A directly scraped replica is expected to report for as long as it is a scrape target.
+      - record: souverix:replica:scraped
         expr: |
-          group by (job, instance, souverix_controller) (target_info{service_name="souverix-controller"})
-          or on (job, instance) (last_over_time(souverix:replica:info[1d]) and on (job, instance) up)
+          (souverix:replica:info or on (job, instance) last_over_time(souverix:replica:scraped[1d]))
+          and on (job, instance) up
+
+      # Behind a collector there is no `up` series, so a controller is expected for seven days after its last report.
+      - record: souverix:controller:last_push_seconds
+        expr: |
+          group by (souverix_controller) (souverix:replica:info unless on (job, instance) up) * time()
+          or last_over_time(souverix:controller:last_push_seconds[1d]) > time() - 7 * 86400
 
       - alert: SouverixControllerDown
-        expr: max by (souverix_controller) (souverix:replica:info * on (job, instance) group_left () up) == 0
+        expr: |
+          group by (souverix_controller) (souverix:replica:scraped or souverix:controller:last_push_seconds)
+          unless on (souverix_controller) souverix:replica:info
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "No replica of {{ $labels.souverix_controller }} answers"
-          description: "Look at its hosts. If they are gone for good, remove them from the targets of Prometheus."
+          summary: "No replica of {{ $labels.souverix_controller }} reports metrics"
+          description: "Check its hosts, and the collector if there is one."
 
       - alert: SouverixReplicaDown
-        expr: up == 0 and on (job, instance) souverix:replica:info
+        expr: |
+          min by (souverix_controller, souverix_replica) (
+            souverix_replica_up * on (job, instance) group_left (souverix_controller) souverix:replica:info
+          ) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "A replica of a controller does not answer at {{ $labels.instance }}"
-          description: "Look at its log, and at the other replicas: souverixctl federation status"
+          summary: "Replica {{ $labels.souverix_replica }} of {{ $labels.souverix_controller }} is down"
+          description: "Start it, or delete it if it was decommissioned. See: souverixctl get replicas"
+
+      - alert: SouverixEtcdMemberDown
+        expr: |
+          max by (souverix_controller) (
+            souverix_attention_items{souverix_attention_kind="etcd-member-down"}
+            * on (job, instance) group_left (souverix_controller) souverix:replica:info
+          ) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "An etcd member of {{ $labels.souverix_controller }} is down"
+          description: "See which: souverixctl get replicas"
 
       - alert: SouverixNoLeader
         expr: |
           sum by (souverix_controller) (
-            souverix_leadership_held * on (job, instance) group_left (souverix_controller) target_info
+            souverix_leadership_held * on (job, instance) group_left (souverix_controller) souverix:replica:info
           ) == 0
         for: 1m
         labels: {severity: critical}

@@ -12,6 +12,8 @@ tests:
         values: 1x30
       - series: 'up{job="souverix", instance="r2"}'
         values: 1x5 0x25
+      - series: 'souverix_replica_up{job="souverix", instance="r1", souverix_replica="r2"}'
+        values: 1x5 0x25
       - series: 'souverix_leadership_held{job="souverix", instance="r1"}'
         values: 0x10 1x20
       - series: 'souverix_leadership_held{job="souverix", instance="r2"}'
@@ -43,10 +45,10 @@ tests:
       - eval_time: 20m
         alertname: SouverixReplicaDown
         exp_alerts:
-          - exp_labels: {severity: warning, job: souverix, instance: r2}
+          - exp_labels: {severity: warning, souverix_controller: c1, souverix_replica: r2}
             exp_annotations:
-              summary: A replica of a controller does not answer at r2
-              description: "Look at its log, and at the other replicas: souverixctl federation status"
+              summary: Replica r2 of c1 is down
+              description: "Start it, or delete it if it was decommissioned. See: souverixctl get replicas"
       - eval_time: 10m
         alertname: SouverixNodesDisconnected
         exp_alerts: []
@@ -95,8 +97,8 @@ tests:
         exp_alerts: &root-down
           - exp_labels: {severity: critical, souverix_controller: global-control}
             exp_annotations:
-              summary: No replica of global-control answers
-              description: "Look at its hosts. If they are gone for good, remove them from the targets of Prometheus."
+              summary: No replica of global-control reports metrics
+              description: "Check its hosts, and the collector if there is one."
       - eval_time: 48h
         alertname: SouverixControllerDown
         exp_alerts: *root-down
@@ -116,6 +118,49 @@ tests:
         eval_time: 22m
         exp_samples:
           - {labels: '{}', value: 1}
+  # Behind a collector, the root dies, recovers, and dies again. An agent that stops reporting is not a controller.
+  - interval: 1m
+    input_series:
+      - series: 'up{job="collector", instance="collector:8889"}'
+        values: 1x1600
+      - series: 'target_info{job="souverix-controller", instance="global-control/r1", souverix_controller="global-control"}'
+        values: 1x10 stale _x8 1x10 stale
+      - series: 'target_info{job="souverix-node", instance="n1"}'
+        values: 1x10 stale
+    alert_rule_test:
+      - {eval_time: 10m, alertname: SouverixControllerDown, exp_alerts: []}
+      - {eval_time: 15m, alertname: SouverixControllerDown, exp_alerts: *root-down}
+      - {eval_time: 25m, alertname: SouverixControllerDown, exp_alerts: []}
+      - {eval_time: 26h, alertname: SouverixControllerDown, exp_alerts: *root-down}
+  # A controller behind a collector is forgotten seven days after its last report, which is ten minutes from now.
+  - interval: 1m
+    input_series:
+      - series: 'souverix:controller:last_push_seconds{souverix_controller="global-control"}'
+        values: "-604200"
+    alert_rule_test:
+      - {eval_time: 9m, alertname: SouverixControllerDown, exp_alerts: *root-down}
+      - {eval_time: 11m, alertname: SouverixControllerDown, exp_alerts: []}
+  # Behind a collector, during an upgrade: the leader and an etcd member are down. Later, that replica is deleted.
+  - interval: 1m
+    input_series:
+      - series: 'target_info{job="souverix-controller", instance="c1/r1", souverix_controller="c1", service_version="1"}'
+        values: 1x10 stale
+      - series: 'target_info{job="souverix-controller", instance="c1/r1", souverix_controller="c1", service_version="2"}'
+        values: 1x20
+      - series: 'souverix_leadership_held{job="souverix-controller", instance="c1/r1"}'
+        values: 0x10 1x10
+      - series: 'souverix_replica_up{job="souverix-controller", instance="c1/r1", souverix_replica="r2"}'
+        values: 0x10 stale
+      - series: 'souverix_attention_items{job="souverix-controller", instance="c1/r1", souverix_attention_kind="etcd-member-down"}'
+        values: 1x10 stale
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", souverix_controller="c1"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SouverixNoLeader"}', value: 1}
+          - {labels: '{alertname="SouverixReplicaDown"}', value: 1}
+          - {labels: '{alertname="SouverixEtcdMemberDown"}', value: 1}
+      - {expr: ALERTS, eval_time: 15m, exp_samples: []}
   # A restore that went well raises no alert. Later, a copy of the controller sets its log back again and again.
   - interval: 1m
     input_series:

@@ -6,9 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.conftest import find_program
-
-MONITORING = Path(__file__).resolve().parents[3] / "deploy" / "monitoring"
-RULES = MONITORING / "alerts.yaml"
+from tests.monitoring import MONITORING, RULES
 
 
 def test_prometheus_accepts_the_rules_and_alerts_when_it_should() -> None:
