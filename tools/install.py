@@ -232,10 +232,18 @@ def grpcurl_from_go() -> None:
         place(Path(scratch) / "grpcurl", "grpcurl")
 
 
-def promtool_from_debian() -> None:
-    """Extracts Prometheus's checker of rules from Debian's package."""
+def prometheus_from_debian(name: str) -> None:
+    """Extracts prometheus or promtool from Debian's package."""
     with debian_packages("prometheus") as unpacked:
-        place(unpacked / "usr" / "bin" / "promtool", "promtool")
+        place(unpacked / "usr" / "bin" / name, name)
+
+
+def otelcol_from_go() -> None:
+    """Builds a minimal OpenTelemetry Collector, because neither Debian nor conda-forge packages one."""
+    with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
+        module = shutil.copytree(ROOT / "tools" / "otelcol", Path(scratch) / "module")
+        run("go", "build", "-mod=mod", "-trimpath", "-o", "otelcol", ".", cwd=module)
+        place(module / "otelcol", "otelcol")
 
 
 def registry_from_debian() -> None:
@@ -272,7 +280,9 @@ SOURCES: dict[str, list[Source]] = {
     },
     "buf": [Source(f"the npm package {BUF_VERSION}", buf_from_npm)],
     "grpcurl": [Source(f"the Go module {GRPCURL_VERSION}", grpcurl_from_go, compiles=True)],
-    "promtool": [Source("Debian's package", promtool_from_debian)],
+    "promtool": [Source("Debian's package", partial(prometheus_from_debian, "promtool"))],
+    "prometheus": [Source("Debian's package", partial(prometheus_from_debian, "prometheus"))],
+    "otelcol": [Source("tools/otelcol", otelcol_from_go)],
     "etcd-newest": [
         Source(f"the Go module {NEWEST_ETCD_VERSION}", newest_etcd_from_go, compiles=True)
     ],
