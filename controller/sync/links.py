@@ -284,10 +284,15 @@ class Links:
         driver = self.syncing().get(controller)
         return driver.heard_s if driver is not None else self._heard_s.get(controller)
 
-    def acknowledged_by(self, controller: str) -> Mapping[StreamId, int]:
-        """Returns how far a peer acknowledged each stream in its last session with this process, if any."""
+    def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
+        """Returns how far a peer acknowledged each stream in its last session with this process, if any.
+
+        A session from before the peer's `incarnation` does not count: the peer has been restored since.
+        """
         session = self._last_session.get(controller)
-        return session.acked if session is not None else {}
+        if session is None or session.peer_hello.incarnation < incarnation:
+            return {}
+        return session.acked
 
     def peers(self) -> list[PeerView]:
         """Returns the parent, then the children sorted by id."""

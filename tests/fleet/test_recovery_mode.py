@@ -324,6 +324,7 @@ def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> N
     backup, stale = region.back_up(), root.export_bundle(region, "--full")
     region.ctl("federation retire stolen --force --yes --reason stolen")
     fleet.advance(seconds=3)
+    delayed = region.export_bundle(root)
     fleet.partition(region)
     region.restore(backup)
 
@@ -332,6 +333,8 @@ def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> N
     assert is_recovering(region)
 
     region.send_bundle(root)
+    # Neither this bundle nor the last session may make the root believe that the region has the retirement.
+    root.ctl("bundle import", *delayed)
     fleet.advance(seconds=3)
     assert root.attention("RECOVERY_MODE")
     rejected = root.ctl("create policy region/base --secret pin=- --yes", stdin="1", code=REJECTED)

@@ -361,7 +361,8 @@ class BundleMethods(Part):
     def _peer_positions(self, controller: str) -> dict[StreamId, int]:
         """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""
         peer_positions = self.ledger.held(controller, self._replica.state)
-        for stream, sequence in self._links.acknowledged_by(controller).items():
+        incarnation = self.ledger.incarnation_of(controller)
+        for stream, sequence in self._links.acknowledged_by(controller, incarnation).items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         return peer_positions
 

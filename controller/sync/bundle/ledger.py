@@ -47,6 +47,11 @@ class Ledger:
         peer = self._loaded().get(controller)
         return {} if peer is None else held_positions(peer.held, state)
 
+    def incarnation_of(self, controller: str) -> int:
+        """Returns the highest incarnation among a peer's imported bundles, or 0 if there are none."""
+        peer = self._loaded().get(controller)
+        return 0 if peer is None else peer.imported_incarnation
+
     def held_payloads(self, controller: str) -> set[str]:
         """Returns the digests of the payloads that a peer had when it made its newest imported bundle."""
         peer = self._loaded().get(controller)
@@ -93,6 +98,8 @@ class Ledger:
         known = {stream_from_message(p.stream): p.sequence for p in peer.held}
         if manifest.incarnation > peer.imported_incarnation:
             known = {}  # The peer's log was set back: it may hold less than it said before.
+        elif manifest.incarnation < peer.imported_incarnation:
+            positions = {}  # A late bundle from before that restore.
         version = manifest.incarnation, manifest.counter
         if version >= (peer.imported_incarnation, peer.imported_counter):
             peer.imported_incarnation, peer.imported_counter = version
