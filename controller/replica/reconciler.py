@@ -39,6 +39,9 @@ Outcome = PendingWrite | float | None
 #: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
 KEYS_PER_COMMIT = 16
 
+#: Seconds after which to requeue a key that waits for membership decisions to be copied or reinstated.
+MEMBERSHIP_RETRY_S = 0.1
+
 
 class Reconciler(ABC, Generic[K]):
     """One reconciler of one replica. Register it with `Host.run_on_leader`."""

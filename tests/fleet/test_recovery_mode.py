@@ -111,6 +111,52 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     assert "secret_key.published" in root.ctl("get audit --domain stolen -o json").out
 
 
+def test_a_key_that_returns_after_a_mistaken_confirmation_is_not_wrapped_for_the_stolen_zone(
+    fleet: Fleet, keys_of: Callable[[Controller], set[str]]
+) -> None:
+    root, honest, stolen = (
+        fleet.root,
+        fleet.add_controller("honest"),
+        fleet.add_controller("stolen"),
+    )
+    set_password(root, "original", verb="create")
+    fleet.advance(seconds=3)
+    stolen_key, backup = domain_key(root), root.back_up()
+    stolen.stop()
+    root.ctl("federation revoke-controller stolen-control --reason stolen")
+    set_password(root, "changed")
+    fleet.advance(seconds=3)
+    honest.stop()
+    root.restore(backup)
+    root.confirm_membership()
+
+    honest.start()
+    fleet.advance(seconds=5)
+
+    assert members(root) == {"honest": "TRUSTED", "stolen": "REVOKED"}
+    assert keys_of(stolen) == {stolen_key} != {domain_key(root)}
+
+
+def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fleet) -> None:
+    root, sibling = fleet.root, fleet.add_controller("sibling")
+    region = fleet.add_controller("region", level="regional")
+    fleet.add_controller("stolen", region).stop()
+    set_password(root, "original", verb="create")
+    stolen_key, backup = domain_key(root), root.back_up()
+    region.ctl("federation retire stolen --force --yes --reason stolen")
+    fleet.advance(seconds=3)
+    region.stop()
+
+    root.restore(backup)
+    sibling.restart()
+    fleet.advance(seconds=3)
+    root.confirm_membership()
+    fleet.advance(seconds=3)
+
+    assert members(root)["stolen"] == "TRUSTED", "only the region knows better"
+    assert domain_key(root) != stolen_key
+
+
 def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     operator = fleet.add_user("olga", "operator")

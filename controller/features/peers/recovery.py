@@ -13,7 +13,7 @@ from controller.fleet import recovery, set_back
 from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.node_rules import check_etag
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import write
@@ -49,7 +49,11 @@ class RecoveryReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         state, identity = self.state, self.replica.identity
         self._is_catching_up = recovery.open_record(state, identity.domain) is not None
-        return recovery.write_due_records if recovery.has_due_records(state, identity) else None
+        if not recovery.has_due_records(state, identity):
+            return None
+        if self.replica.membership_copies.has_work():
+            return MEMBERSHIP_RETRY_S
+        return recovery.write_due_records
 
 
 class MembershipConfirmation(Part):

@@ -11,7 +11,7 @@ from typing import Any
 
 from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
 from controller.pki.domain_keys import DomainKeys, wrapped
-from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
@@ -67,6 +67,10 @@ class SecretKeyReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         if self.replica.is_recovering:
             return None
+        if self.replica.membership_copies.has_work():
+            # A peer that returns a key after a restore must also return the exclusion that caused it, and that
+            # exclusion must take effect before the key is wrapped.
+            return MEMBERSHIP_RETRY_S
         tree = self.state.authority
         if key in tree.domains_represented_by(self.me):
             return await self._publish(key)
