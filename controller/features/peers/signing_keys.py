@@ -211,6 +211,10 @@ async def valid_positions(
     for stream in streams_below(replica.state, controller, domain):
         stream_state = replica.state.streams[stream]
         positions[stream] = position_now(stream_state)
+        limit = replica.state.limit(stream)
+        if limit is not None and stream_state.applied == limit.last:
+            # Only the earlier revocation still knows the chain hash at which the valid events end.
+            positions[stream] = (limit.last, limit.chain_hash)
         if void_since_ms is not None:
             before = stream_state.index.last_before(void_since_ms)
             if before < positions[stream][0]:
