@@ -65,9 +65,9 @@ class AvailabilityMonitor:
         except (LogError, TimeoutError):
             self._is_current = False
             view = ListReplicasResponse(replicas=self._last_known.replicas)
-            for replica in view.replicas:
-                replica.ClearField("liveness")
-                replica.ClearField("is_leader")
+            for each in view.replicas:
+                each.ClearField("liveness")
+                each.ClearField("is_leader")
         else:
             self._is_current = True
             self._last_known.CopyFrom(view)
@@ -97,18 +97,18 @@ class AvailabilityMonitor:
     def gauges(self) -> Iterator[catalogue.GaugeValue]:
         """Yields the liveness of each replica, if it is known."""
         if self._is_current:
-            for replica in self._last_known.replicas:
-                yield catalogue.REPLICA_UP, int(replica.liveness == LIVENESS_UP), replica.id
+            for each in self._last_known.replicas:
+                yield catalogue.REPLICA_UP, int(each.liveness == LIVENESS_UP), each.id
 
     async def _read(self) -> ListReplicasResponse:
         etcd = self._directory.etcd
         view = ListReplicasResponse(replicas=(await self._directory.read()).values())
         live = await self._directory.live_replicas()
         leader = (await self._replica.log.current_leader() or "").partition("@")[0]
-        for replica in view.replicas:
-            replica.liveness = LIVENESS_UP if replica.id in live else LIVENESS_DOWN
-            replica.is_leader = replica.id == leader
-        spare_replicas = sum(replica.id in live for replica in view.replicas) - 1
+        for each in view.replicas:
+            each.liveness = LIVENESS_UP if each.id in live else LIVENESS_DOWN
+            each.is_leader = each.id == leader
+        spare_replicas = sum(each.id in live for each in view.replicas) - 1
         spare_voters = 0 if etcd is None else await self._read_members(etcd, view.replicas)
         if spare_voters is not None:
             view.fault_tolerance = min(spare_replicas, spare_voters)
@@ -125,15 +125,15 @@ class AvailabilityMonitor:
                 return spare_external_voters((await etcd.members()).values(), self._endpoints)
             return None
         members, healthy = await etcd.members(), 0
-        for replica in replicas:
-            if (member := members.get(replica.member_address)) is None:
-                replica.member_state = replica_pb2.MEMBER_STATE_ABSENT
+        for each in replicas:
+            if (member := members.get(each.member_address)) is None:
+                each.member_state = replica_pb2.MEMBER_STATE_ABSENT
             elif member.isLearner:
-                replica.member_state = replica_pb2.MEMBER_STATE_LEARNER
+                each.member_state = replica_pb2.MEMBER_STATE_LEARNER
             else:
-                replica.member_state = replica_pb2.MEMBER_STATE_VOTER
+                each.member_state = replica_pb2.MEMBER_STATE_VOTER
                 # A replica renews its lease through its own member, which proves that both work.
-                healthy += replica.liveness == LIVENESS_UP
+                healthy += each.liveness == LIVENESS_UP
         return _beyond_quorum(healthy, sum(not each.isLearner for each in members.values()))
 
 
