@@ -9,10 +9,9 @@ import contextlib
 import sys
 from collections.abc import Callable
 
-from tests.simulation.campaign import FAILURES_SHOWN, run_campaign
+from tests.simulation.campaign import FAILURES_SHOWN, SCENARIOS, run_campaign
 from tests.simulation.history import Figures
 from tests.simulation.planted import PLANTED, planted
-from tests.simulation.run import simulate
 from tests.simulation.world import InvariantViolated
 from tests.simulation.year import play_year
 
@@ -20,6 +19,7 @@ from tests.simulation.year import play_year
 def main() -> int:
     """Returns 0 if all invariants hold for every seed."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
+    parser.add_argument("--scenario", choices=SCENARIOS, default="faults", help="what to simulate")
     parser.add_argument("--seeds", type=int, default=1000, help="how many fleets")
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--rollouts", action="store_true", help="skip fleets without rollouts")
@@ -29,11 +29,16 @@ def main() -> int:
     parser.add_argument("--plant", choices=sorted(PLANTED), help="with this bug planted in it")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        play = play_year if arguments.year else simulate
+        play = play_year if arguments.year else SCENARIOS[arguments.scenario]
         return _one(play, arguments.seed, arguments.plant, verbose=arguments.verbose)
     if arguments.seeds < 1 or arguments.plant or arguments.verbose or arguments.year:
         parser.error("--seeds is at least 1; --verbose, --year and --plant go with --seed")
-    summary = run_campaign(arguments.start, arguments.seeds, only_rollouts=arguments.rollouts)
+    summary = run_campaign(
+        arguments.start,
+        arguments.seeds,
+        scenario=arguments.scenario,
+        only_rollouts=arguments.rollouts,
+    )
     for failure in summary.failures[:FAILURES_SHOWN]:
         print(failure)
     print(summary)

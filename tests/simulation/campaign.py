@@ -7,11 +7,12 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
+from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
 from tests.simulation.run import has_rollouts, simulate
 
@@ -27,18 +28,22 @@ SEEDS_A_LINE = 1000
 #: Number of failures that are shown in full. The others are counted.
 FAILURES_SHOWN = 10
 
+#: The simulations that a seed can drive.
+SCENARIOS: dict[str, Callable[..., Figures]] = {"faults": simulate, "disasters": play_disaster}
+
 
 @dataclass(frozen=True, slots=True)
 class Failure:
     """A failed seed, with the reason."""
 
+    scenario: str
     seed: int
     reason: str
 
     def __str__(self) -> str:
         return (
             f"seed {self.seed} failed: {self.reason}\n"
-            f"  replay it: python -m tests.simulation --seed {self.seed} --verbose"
+            f"  replay it: python -m tests.simulation --scenario {self.scenario} --seed {self.seed} --verbose"
         )
 
 
@@ -67,24 +72,29 @@ class Summary:
             f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
             f"clashes={figures.clashes} retirements={figures.retirements} "
-            f"moves={figures.moves} rollouts={figures.rollouts} failures={len(self.failures)}"
+            f"moves={figures.moves} rollouts={figures.rollouts} reinstated={figures.reinstated} "
+            f"admissions={figures.admissions} bundles={figures.bundles} failures={len(self.failures)}"
         )
 
 
-def run_range(start: int, seeds: int, *, only_rollouts: bool = False) -> Summary:
+def run_range(
+    start: int, seeds: int, *, scenario: str = "faults", only_rollouts: bool = False
+) -> Summary:
     """Simulates consecutive seeds in this process; with `only_rollouts`, those of them whose fleets have rollouts."""
     summary = Summary(seeds=seeds)
     for seed in range(start, start + seeds):
         if only_rollouts and not has_rollouts(seed):
             continue
         try:
-            summary.figures.add(simulate(seed))
+            summary.figures.add(SCENARIOS[scenario](seed))
         except Exception as error:  # noqa: BLE001 whatever a seed brings up is a finding of that seed
-            summary.failures.append(Failure(seed, _reason(error)))
+            summary.failures.append(Failure(scenario, seed, _reason(error)))
     return summary
 
 
-def run_campaign(start: int, seeds: int, *, only_rollouts: bool = False) -> Summary:
+def run_campaign(
+    start: int, seeds: int, *, scenario: str = "faults", only_rollouts: bool = False
+) -> Summary:
     """Simulates consecutive seeds on up to `MAX_WORKERS` processes. Long runs print their progress to stderr."""
     began = time.monotonic()
     total = Summary()
@@ -93,7 +103,8 @@ def run_campaign(start: int, seeds: int, *, only_rollouts: bool = False) -> Summ
     # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
         for part in pool.map(
-            partial(run_range, only_rollouts=only_rollouts), *zip(*parts, strict=True)
+            partial(run_range, scenario=scenario, only_rollouts=only_rollouts),
+            *zip(*parts, strict=True),
         ):
             total.add(part)
             if total.seeds % SEEDS_A_LINE == 0:

@@ -28,6 +28,7 @@ from federation.writes.transfers import authority_key, claims_due, release_key, 
 from souverix.v1 import authority_pb2, domain_pb2
 
 if TYPE_CHECKING:
+    from tests.simulation.fleet import Controller
     from tests.simulation.replica import Replica
 
 
@@ -60,10 +61,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(give_up, _ignore)
     if clashes_due(state, "nodes/twin"):
         replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
-    if replica.controller.fleet.rollouts is not None:
-        replica.controller.fleet.rollouts.perform(replica, applied)
-    if replica.controller.fleet.moving is not None:
-        replica.controller.fleet.moving.perform(replica)
+    replica.controller.fleet.reconcile(replica, applied)
 
 
 def look_at_clocks(replica: Replica) -> None:
@@ -94,7 +92,7 @@ def _is_master_of_record(replica: Replica, domain: str) -> bool:
 def _declare(replica: Replica) -> None:
     record_of = replica.state.authority.record_of
     for child in replica.controller.fleet.controllers:
-        parent = "" if child.is_successor else child.parent_domain
+        parent = child.parent_domain if child.joins_at_start else ""
         if parent and record_of(child.domain) is None and _is_master_of_record(replica, parent):
             replica.later(
                 replica.world.between(0, 300),
@@ -104,11 +102,15 @@ def _declare(replica: Replica) -> None:
             )
 
 
-def _declare_child(replica: Replica, child: Any, proposal: Proposal) -> None:
-    table = replica.state.authority
-    if table.record_of(child.domain) or not _is_master_of_record(replica, child.parent_domain):
-        return
-    principal = f"controller:{replica.controller.name}"
+def _declare_child(replica: Replica, child: Controller, proposal: Proposal) -> None:
+    is_known = replica.state.authority.record_of(child.domain) is not None
+    if not is_known and _is_master_of_record(replica, child.parent_domain):
+        write_declaration(proposal, child)
+
+
+def write_declaration(proposal: Proposal, child: Controller) -> None:
+    """Declares a child's domain and grants its first key."""
+    table, principal = proposal.state.authority, f"controller:{proposal.identity.controller}"
 
     def write(domain: str, subject: str, aspect: Aspect, body: Any, /) -> None:
         proposal.write(domain, subject, aspect, body, principal=principal)

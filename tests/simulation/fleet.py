@@ -10,7 +10,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
 from federation.rules.root_succession import genesis_message
 from federation.state.retirement import retirement_key
-from federation.state.state import State
+from federation.state.state import Applied, State
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
@@ -92,9 +92,10 @@ class Controller:
         self.gaps = 0
         #: True once its parent has refused it as retired. It calls on until the faults end.
         self.is_dismissed = False
-        #: True if its host runs its successor now; and if it is such a successor, which no parent declares.
+        #: True if its host runs its successor now.
         self.has_left = False
-        self.is_successor = bool(name)
+        #: Whether its parent declares it unasked. A move declares a successor.
+        self.joins_at_start = not name
         self.skew_ms = world.between(-300, 300)
         self.frozen_at_ms: int | None = None
         self._dialling = False
@@ -220,7 +221,7 @@ class Controller:
         if leader.paused:
             leader.when_awake(self.dial_soon)
             return
-        if above is None or not link.is_clear:
+        if above is None or not link.is_clear or not self.fleet.may_dial(self):
             self.dial_soon()
             return
         connection = Connection(self.fleet.world, link)
@@ -342,6 +343,17 @@ class Fleet:
     def is_linked(self, child: int) -> bool:
         """Returns whether events are exchanged over the link of a child."""
         return self.controllers[child].is_linked
+
+    def may_dial(self, child: Controller) -> bool:
+        """Returns whether a child may open a connection to its parent's leader."""
+        return True
+
+    def reconcile(self, replica: Replica, applied: Applied | None) -> None:
+        """Does a leader's work that only some fleets have. `applied` is its last commit, or None after an election."""
+        if self.rollouts is not None:
+            self.rollouts.perform(replica, applied)
+        if self.moving is not None:
+            self.moving.perform(replica)
 
     def _begin(self) -> None:
         root = self.root

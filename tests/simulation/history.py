@@ -61,6 +61,11 @@ class Figures:
     retirements: int = 0
     moves: int = 0
     rollouts: int = 0
+    #: Decisions that were recovered from their second copy.
+    reinstated: int = 0
+    #: Zones that were admitted with their grant after a restore.
+    admissions: int = 0
+    bundles: int = 0
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""

@@ -188,7 +188,8 @@ def _check_authority(fleet: Fleet, states: dict[str, State]) -> None:
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         for domain in sorted(shared_domains(fleet, child)):
             one, other = below.authority.record_of(domain), above.authority.record_of(domain)
-            if one is None or one != other:
+            # A restore can lose the join of a zone that must not be admitted again.
+            if one != other or (one is None and not fleet.is_retired(domain)):
                 _fail("I5", f"{child.name} and its parent differ on who holds {domain}")
 
 

@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
+import controller.fleet.recovery as recovery_module
+import controller.pki.membership_cipher as cipher_module
 import federation.state.moves as move_facts_module
 import federation.state.progress as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
 import federation.sync.handshake as handshake_module
 import federation.sync.name_claims as name_claims_module
+import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.placement as placement_module
@@ -45,6 +48,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.writes.domains import KnownStrategies
 from federation.writes.forwarded_requests import ForwardedRequests
+from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from tests.simulation import clients as clients_module
@@ -70,6 +74,17 @@ class PlantedBug:
 
 def _always(value: Any) -> Make:
     return lambda original: lambda *arguments, **options: value
+
+
+def _catch_up_at_once(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda state, domain: recovery_module.open_record(state, domain) is not None
+
+
+class _NoCipher:
+    def encrypt(self, data: bytes, associated_data: None) -> bytes:
+        return data
+
+    decrypt = encrypt
 
 
 def _merge_ignoring_contexts(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -336,6 +351,14 @@ PLANTED: dict[str, PlantedBug] = {
     "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_past_end", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_has_ended", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
+    "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
+    "recovery-ends-alone": PlantedBug("I30", recovery_module, "_has_caught_up", _catch_up_at_once),
+    "decisions-not-copied": PlantedBug("I31", copies_module, "_is_decision", _always(False)),
+    "late-zones-not-retired": PlantedBug("I31", MembershipCopies, "_lost_join", _always(None)),
+    "parent-never-answers": PlantedBug(
+        "I32", recovery_module, "_unanswered_children", _always(iter(()))
+    ),
+    "copies-in-plaintext": PlantedBug("I33", cipher_module, "AESSIV", _always(_NoCipher())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
 }

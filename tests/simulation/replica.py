@@ -297,11 +297,17 @@ class Replica:
         known = (self.state, proposal.identity.origin)
         self.world.after(self.world.between(1, 6), self._reach_log, self._life, built, known)
 
+    @property
+    def identity(self) -> Identity:
+        """The identity under which it writes."""
+        own = self.controller
+        return Identity(own.name, own.domain, own.origin(self.state).incarnation)
+
     def _proposal(self) -> Proposal:
         controller = self.controller
         return Proposal(
             self.state,
-            Identity(controller.name, controller.domain, controller.origin(self.state).incarnation),
+            self.identity,
             self.clock,
             controller.signer_for(self.state),
             controller.wall_ms(),

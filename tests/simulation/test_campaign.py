@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.campaign import run_range
+from tests.simulation.campaign import SCENARIOS, run_range
 from tests.simulation.planted import PLANTED
 from tests.simulation.run import simulate
 
@@ -12,11 +12,12 @@ from tests.simulation.run import simulate
 FLEETS = 10
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 30))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 34))}
 
 
-def test_some_fleets_hold_every_invariant() -> None:
-    summary = run_range(0, FLEETS)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_some_fleets_hold_every_invariant(scenario: str) -> None:
+    summary = run_range(0, FLEETS, scenario=scenario)
     assert not summary.failures, "\n".join(map(str, summary.failures))
     assert summary.seeds == FLEETS
 

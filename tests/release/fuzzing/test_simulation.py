@@ -34,3 +34,16 @@ def check(summary: Summary, seeds: int) -> None:
 @pytest.mark.timeout(900)
 def test_a_thousand_fleets_hold_every_invariant() -> None:
     check(run_campaign(0, FLEETS), FLEETS)
+
+
+@pytest.mark.timeout(900)
+def test_no_restore_silently_restores_trust() -> None:
+    summary = run_campaign(0, FLEETS, scenario="disasters")
+
+    assert not summary.failures, "\n".join(map(str, summary.failures[:FAILURES_SHOWN]))
+    assert summary.figures.restores > FLEETS
+    assert summary.figures.retirements > FLEETS / 2
+    assert summary.figures.expulsions > FLEETS / 2
+    assert summary.figures.reinstated > FLEETS / 2
+    assert summary.figures.admissions > FLEETS / 8
+    assert summary.figures.bundles > FLEETS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.simulation.disasters.play import play_disaster
 from tests.simulation.planted import PLANTED, planted
 from tests.simulation.run import simulate
 from tests.simulation.world import InvariantViolated
@@ -62,6 +63,9 @@ FIRST_SEEDS = {
 #: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
 OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30))}
 
+#: The invariants that the disaster scenario checks.
+OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
+
 #: Bugs that appear only after a restore. Their fleets always have restores.
 AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 
@@ -86,11 +90,12 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
         for share, value in {"MOVING": 1, "RETIRING": 0, "RESTORED": 0, "NAMESAKES": 0}.items():
             monkeypatch.setattr(f"tests.simulation.run.{share}", value)
         monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 0.0)
+    play = play_disaster if PLANTED[name].invariant in OF_DISASTERS else simulate
     first = FIRST_SEEDS.get(name, 0)
     with planted(name) as bug:
         for seed in range(first, first + SEEDS_A_BUG):
             try:
-                simulate(seed)
+                play(seed)
             except InvariantViolated as violated:
                 if violated.invariant == bug.invariant:
                     print(f"seed {seed} finds {name}")

@@ -1,0 +1,206 @@
+"""An administrator who decides about the victim's zones, and remembers those decisions when the victim forgets them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from controller.fleet import recovery
+from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_SEALED
+from federation.events.identifiers import Key, StreamId
+from federation.state.retirement import retirement_key
+from federation.state.state import State
+from federation.sync import grants
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import (
+    Position,
+    new_key,
+    position_now,
+    seal_of,
+    streams_below,
+)
+from souverix.v1 import authority_pb2, revocation_pb2
+from tests.federation_fixture import read_on
+from tests.simulation import duties
+from tests.simulation.disasters.fleet import DisasterFleet, leader_of
+from tests.simulation.fleet import Controller
+
+PRINCIPAL = "user:administrator"
+
+
+def reason_for(zone: Controller) -> str:
+    """Returns the reason of all decisions about a zone. Its siblings must never see this string."""
+    return f"something was stolen from {zone.domain}"
+
+
+@dataclass(eq=False)
+class Withdrawal:
+    """An acknowledged retirement, controller revocation or certificate revocation."""
+
+    zone: Controller
+    key: Key
+    body: Any
+    #: The peers that were in sync with the victim at a time when it knew this decision.
+    witnesses: set[Controller] = field(default_factory=set)
+
+    def is_effective(self, state: State) -> bool:
+        """Returns whether a state enforces this decision."""
+        if self.key.aspect == RETIREMENT:
+            return self.zone.domain in state.authority.retired
+        if self.key.aspect == STREAM_SEALED:
+            sealed = state.validity.bounds.sealed_incarnation(self.zone.name)
+            return bool(sealed >= self.body.incarnation)
+        return bool(state.siblings(self.key))
+
+    def is_undone(self, state: State) -> bool:
+        """Returns whether a state trusts the controller that this decision has locked out."""
+        is_member = self.zone.domain in state.authority.records
+        return is_member and self.key.aspect != REVOCATION and not self.is_effective(state)
+
+
+class Administrator:
+    """Each method stands for a command. A command that fails during a fault is not repeated."""
+
+    def __init__(self, fleet: DisasterFleet) -> None:
+        self._fleet = fleet
+        self._world = fleet.world
+        self._figures = fleet.history.figures
+        self.withdrawals: list[Withdrawal] = []
+        #: The members that the last confirmation has listed. None: there was none since the restore.
+        self.reviewed: set[str] | None = None
+
+    def join(self, zone: Controller) -> None:
+        """Lets a zone join the victim."""
+
+        def declare(proposal: Proposal) -> None:
+            if proposal.state.authority.record_of(zone.domain) is None:
+                recovery.require_not_recovering(proposal.state, proposal.identity, "add children")
+                self._world.trace(f"{zone.name} joins")
+                duties.write_declaration(proposal, zone)
+
+        self._submit(self._fleet.victim, declare)
+
+    def withdraw_trust(self) -> None:
+        """Retires a zone, revokes its controller, or revokes one of its certificates."""
+        fleet, chance = self._fleet, self._world.chance
+        zone = chance.choice(fleet.zones)
+        draft = chance.choice([self._retire, self._revoke_controller, self._revoke_certificate])
+        if self._world.happens(0.7):
+            fleet.disconnect(zone)
+
+        def decide(proposal: Proposal) -> None:
+            if zone.domain in proposal.state.authority.records:
+                draft(proposal, zone)
+
+        self._submit(fleet.by_name[fleet.victim.first_master], decide)
+
+    def confirm(self, restored: dict[StreamId, Position]) -> None:
+        """Confirms the victim's membership, and excludes every zone that is trusted again.
+
+        `restored` has the stream positions of the backup, after which an excluded zone's writes may be voided.
+        """
+
+        def decide(proposal: Proposal) -> None:
+            state = proposal.state
+            undone = {each.zone for each in self.withdrawals if each.is_undone(state)}
+            self.reviewed = set(state.authority.records)
+            for zone in self._fleet.zones:
+                if zone in undone | self._fleet.stolen and zone.domain in self.reviewed:
+                    self._retire(proposal, zone)
+                    if self._world.happens(0.5):
+                        self._seal(proposal, zone, restored)
+            self._world.trace("the membership is confirmed")
+            _confirm(proposal)
+
+        self._submit(self._fleet.victim, decide)
+
+    def confirm_root(self) -> None:
+        """Confirms the membership of a root that was restored together with the victim."""
+        self._submit(self._fleet.root, _confirm)
+
+    def admit(self, zone: Controller) -> None:
+        """Admits a zone that the victim does not know, unless it was revoked or has no grant to present."""
+        if any(each.zone is zone and each.key.aspect == STREAM_SEALED for each in self.withdrawals):
+            self._fleet.stolen.add(zone)
+            return
+        victim, child = self._fleet.victim, leader_of(zone)
+        reading = grants.read_grant(child.state, zone.domain, victim.name)
+        signed = read_on(reading, lambda offset: child.commits(offset, 1)[0])
+        if not signed.runs:
+            return
+        parent = leader_of(victim)
+        grant = grants.verify_grant(parent.state, victim.domain, signed)
+        if (lost := grants.lost_incarnation(parent.state, grant)) >= parent.identity.incarnation:
+            parent.forgot(lost)
+            self._fleet.settle()
+        self._world.trace(f"{zone.name} is admitted")
+        self._figures.admissions += 1
+        self._submit(victim, partial(grants.admit, grant=grant))
+
+    def reinstall(self, zone: Controller) -> None:
+        """Grants a new key to a zone whose key is revoked."""
+        state = leader_of(self._fleet.victim).state
+        key_id = zone.signer_for(leader_of(zone).state).key_id
+        if state.keys.is_revoked(zone.name, zone.domain, key_id, state.authority):
+            self._submit(self._fleet.victim, partial(self._grant_key, zone=zone))
+
+    def _retire(self, proposal: Proposal, zone: Controller) -> None:
+        self._fleet.stolen.add(zone)
+        retirement = authority_pb2.Retirement(domain=zone.domain, reason=reason_for(zone))
+        proposal.write(*retirement_key(zone.domain), retirement, principal=PRINCIPAL)
+
+    def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
+        incarnation = self._seal(proposal, zone, positions_of(proposal.state))
+        if self._world.happens(0.5):
+            self._grant_key(proposal, zone, incarnation + 1)
+
+    def _revoke_certificate(self, proposal: Proposal, zone: Controller) -> None:
+        subject = f"revocations/serial-{self._world.events:x}"
+        spec = revocation_pb2.RevocationSpec(reason=reason_for(zone))
+        proposal.write(zone.domain, subject, REVOCATION, spec, principal=PRINCIPAL)
+
+    def _seal(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> int:
+        streams = streams_below(proposal.state, zone.name, zone.domain)
+        positions = {stream: valid[stream] for stream in streams if stream in valid}
+        seal = seal_of(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
+        subject = f"controllers/{zone.name}"
+        proposal.write(zone.domain, subject, STREAM_SEALED, seal, principal=PRINCIPAL)
+        return seal.incarnation
+
+    def _grant_key(self, proposal: Proposal, zone: Controller, first: int | None = None) -> None:
+        public_key, subject = zone.next_signer().public_key, f"controllers/{zone.name}"
+        grant = new_key(proposal.state, zone.name, zone.domain, public_key, first)
+        proposal.write(zone.domain, subject, KEY_GRANT, grant, principal=PRINCIPAL)
+
+    def _submit(self, at: Controller, draft: Callable[[Proposal], None]) -> None:
+        """Submits a command, and remembers its withdrawals of trust once it is acknowledged."""
+
+        def decide(proposal: Proposal) -> list[Withdrawal]:
+            mark = proposal.mark()
+            draft(proposal)
+            return [
+                Withdrawal(self._fleet.controller_of_domain[key.domain], key, key.require(proposal))
+                for key in proposal.replaced_since(mark)
+                if key.aspect in (RETIREMENT, STREAM_SEALED, REVOCATION)
+            ]
+
+        def remember(withdrawals: list[Withdrawal] | None, error: Exception | None) -> None:
+            for each in withdrawals or ():
+                self._world.trace(f"{at.name} writes a {each.key.aspect} for {each.zone.name}")
+                self._figures.retirements += each.key.aspect == RETIREMENT
+                self._figures.expulsions += each.key.aspect == STREAM_SEALED
+                self.withdrawals.append(each)
+
+        if at.leader is not None:
+            at.leader.submit(decide, remember)
+
+
+def positions_of(state: State) -> dict[StreamId, Position]:
+    """Returns how far each stream is valid in a state."""
+    return {stream: position_now(held) for stream, held in state.streams.items()}
+
+
+def _confirm(proposal: Proposal) -> None:
+    recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)

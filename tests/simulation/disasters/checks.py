@@ -1,0 +1,93 @@
+"""The invariants behind the rule that a restore never silently restores trust.
+
+I30: once a controller has detected its restore, it never extends trust while a retired or revoked zone counts as a
+member. A region believes its parent, so there are two exceptions once it has reached the parent: a decision that the
+parent does not have, and a zone that the parent returns only after the administrator's confirmation.
+
+I31: a controller that is in sync with any witness of a decision enforces that decision again, without an
+administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision.
+
+I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
+mode, and exactly the zones that were not stolen are members.
+
+I33: no zone's log reveals a decision about a sibling.
+"""
+
+from __future__ import annotations
+
+from federation.events.aspects import RETIREMENT
+from federation.state.state import State
+from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
+from tests.simulation.disasters.fleet import DisasterFleet, Leader, leader_of
+from tests.simulation.fleet import Controller
+from tests.simulation.world import InvariantViolated
+
+
+class Checks:
+    """Compares the victim with what the administrator remembers. Each check raises `InvariantViolated`."""
+
+    def __init__(self, fleet: DisasterFleet, administrator: Administrator) -> None:
+        self._fleet = fleet
+        self._administrator = administrator
+        #: The incarnation of the restored backup. A later one means that the victim has detected the restore.
+        self.restored_incarnation: int | None = None
+
+    def check_trust(self, state: State, leader: Leader) -> None:
+        """Checks I30 after a commit of the victim."""
+        victim, restored = self._fleet.victim, self.restored_incarnation
+        if restored is None or victim.origin(state).incarnation <= restored:
+            return
+        for each in self._administrator.withdrawals:
+            if each.is_undone(state) and leader.extends_trust and not self._believes_parent(each):
+                raise InvariantViolated(
+                    "I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}"
+                )
+
+    def _believes_parent(self, withdrawal: Withdrawal) -> bool:
+        fleet, reviewed = self._fleet, self._administrator.reviewed
+        if fleet.root is fleet.victim or fleet.root in fleet.offline:
+            return False
+        if reviewed is not None:
+            return withdrawal.zone.domain not in reviewed
+        return fleet.root not in withdrawal.witnesses
+
+    def check_at_rest(self) -> None:
+        """Checks I31 and the first half of I32, and records the peers that are witnesses from now on."""
+        fleet, victim = self._fleet, self._fleet.victim
+        state, in_sync = leader_of(victim).state, set(filter(self._is_in_sync, fleet.peers))
+        for each in self._administrator.withdrawals:
+            # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
+            is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
+            if each.is_effective(state):
+                each.witnesses |= in_sync
+            elif is_due and each.witnesses & in_sync:
+                raise InvariantViolated("I31", f"{victim.name} has not recovered {each.key}")
+            if each.zone.domain in state.authority.retired and each.zone.is_linked:
+                raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
+        has_healthy_parent = fleet.root in in_sync and not self._is_recovering(fleet.root)
+        if has_healthy_parent and self._is_recovering(victim):
+            raise InvariantViolated("I32", f"{victim.name} does not catch up with its parent")
+
+    def _is_in_sync(self, peer: Controller) -> bool:
+        fleet, state = self._fleet, leader_of(self._fleet.victim).state
+        # The bundles of a revoked zone are rejected, so it cannot return anything.
+        is_mute = fleet.is_air_gapped and state.validity.bounds.sealed_incarnation(peer.name)
+        return peer not in fleet.offline and peer.domain in state.authority.records and not is_mute
+
+    def _is_recovering(self, controller: Controller) -> bool:
+        return self._fleet.leaders[leader_of(controller)].is_recovering
+
+    def check_recovered(self) -> None:
+        """Checks the second half of I32, and I33."""
+        fleet = self._fleet
+        for controller in filter(self._is_recovering, fleet.controllers):
+            raise InvariantViolated("I32", f"{controller.name} is still in recovery mode")
+        members = leader_of(fleet.victim).state.authority.records
+        for zone in fleet.zones:
+            if (is_stolen := zone in fleet.stolen) == (zone.domain in members):
+                problem = "stolen, but a member" if is_stolen else "locked out"
+                raise InvariantViolated("I32", f"{zone.name} is {problem}")
+            log = b"".join(zone.log.data)
+            for sibling in fleet.zones:
+                if sibling is not zone and reason_for(sibling).encode() in log:
+                    raise InvariantViolated("I33", f"{zone.name} knows about {sibling.name}")
