@@ -112,7 +112,7 @@ demo: ## start a federation with sample data and a console; needs only Python
 	@$(BIN)/python -m tools.demo$(if $(LOG), --log $(LOG))$(if $(CHECK), --check)
 
 demo-tools:
-	$(if $(filter sqlite,$(LOG)),,$(INSTALL_TOOLS) --prebuilt etcd)
+	$(if $(filter sqlite,$(LOG)),,$(INSTALL_TOOLS) etcd)
 	$(if $(CHECK),$(INSTALL_TOOLS) grpcurl)
 
 tour: setup tools ## show a partition, a failover, a rollout and an air gap, and keep the controllers running

@@ -2,6 +2,9 @@
 
     python3 tools/install.py etcd grpcurl
 
+`etcd` is any supported version, and is never compiled. A name such as `etcd-3.7` installs that release series, with its
+snapshot restore tool, into the directory `.tools/etcd-3.7`.
+
 Each program has several sources, which are tried in order. Programs that are already there are not replaced. Nothing
 is installed outside `.tools/`, and only standard Python is needed.
 
@@ -31,8 +34,9 @@ LIB = TOOLS / "lib"
 
 BUF_VERSION = "1.75.0"
 GRPCURL_VERSION = "v1.9.3"
-ETCD_GO_VERSION = "v3.5.35"
-NEWEST_ETCD_VERSION = "v3.7.4"
+
+#: The etcd versions that are built from source.
+ETCD_GO_VERSIONS = {"etcd-3.5": "v3.5.37", "etcd-3.7": "v3.7.5"}
 
 #: Programs from conda-forge: the name in `.tools/bin`, which is the program's with perhaps a number, and the package.
 CONDA_PACKAGES = {
@@ -53,25 +57,19 @@ ALLOCATOR_PACKAGE = "libjemalloc2"
 COMMAND_LIMIT_S = 900.0
 """Maximum time for one download or build. They normally take less than a minute or two."""
 
-GO_MODULE = """\
-module souverix.tools/{name}
+# etcd's own go.mod files have replace directives, which `go install` rejects.
+ETCD_GO_MODULE = """\
+module souverix.tools/etcd
 
 go 1.21
 
-require {module} {version}
+require go.etcd.io/etcd/server/v3 {version}
+require go.etcd.io/etcd/etcdutl/v3 {version}
 """
-# The modules' own go.mod files carry replace directives, which `go install` refuses.
-GO_MAINS = {
-    "etcd": (
-        "go.etcd.io/etcd/server/v3",
-        'import (\n\t"os"\n\n\t"go.etcd.io/etcd/server/v3/etcdmain"\n)\n\n'
-        "func main() { etcdmain.Main(os.Args) }\n",
-    ),
-    "etcdctl": (
-        "go.etcd.io/etcd/etcdctl/v3",
-        'import "go.etcd.io/etcd/etcdctl/v3/ctlv3"\n\nfunc main() { ctlv3.MustStart() }\n',
-    ),
-}
+ETCD_GO_PACKAGES = {"etcdutl": "go.etcd.io/etcd/etcdutl/v3", "etcd": "go.etcd.io/etcd/server/v3"}
+
+#: All Go builds use the same flags, so that they share the compiled standard library.
+GO_FLAGS = ("-trimpath", "-ldflags=-s -w")
 
 
 class SourceUnavailable(Exception):
@@ -190,26 +188,23 @@ def download_with_own_lists(directory: Path, packages: tuple[str, ...]) -> None:
     run("apt-get", *own, "download", *packages, cwd=directory)
 
 
-def etcd_from_go(name: str) -> None:
-    """Builds etcd or etcdctl from a pinned Go module."""
-    build_etcd(name, ETCD_GO_VERSION, name)
+def etcd_3_4_from_debian() -> None:
+    """Extracts etcd 3.4 from Debian 12's packages. In this series, etcdctl restores snapshots."""
+    with debian_packages(*ETCD_PACKAGES.values()) as unpacked:
+        programs = unpacked / "usr" / "bin"
+        if " 3.4." not in (line := version_of(programs / "etcd")):
+            raise SourceUnavailable(f"this distribution has {line}")
+        programs.replace(TOOLS / "etcd-3.4")
 
 
-def newest_etcd_from_go() -> None:
-    """Builds the newest etcd server."""
-    build_etcd("etcd", NEWEST_ETCD_VERSION, "etcd-newest")
-
-
-def build_etcd(name: str, version: str, placed_as: str) -> None:
-    """Builds one program of a version of etcd."""
-    module, source = GO_MAINS[name]
+def etcd_series_from_go(name: str) -> None:
+    """Builds etcd and etcdutl of one of `ETCD_GO_VERSIONS`."""
     with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
-        directory = Path(scratch)
-        go_mod = GO_MODULE.format(name=name, module=module, version=version)
-        directory.joinpath("go.mod").write_text(go_mod)
-        directory.joinpath("main.go").write_text(f"package main\n\n{source}")
-        run("go", "build", "-mod=mod", "-trimpath", "-o", "program", ".", cwd=directory)
-        place(directory / "program", placed_as)
+        module = Path(scratch)
+        (module / "go.mod").write_text(ETCD_GO_MODULE.format(version=ETCD_GO_VERSIONS[name]))
+        for program, package in ETCD_GO_PACKAGES.items():
+            run("go", "build", "-mod=mod", *GO_FLAGS, "-o", f"bin/{program}", package, cwd=module)
+        (module / "bin").replace(TOOLS / name)
 
 
 def buf_from_npm() -> None:
@@ -228,7 +223,7 @@ def grpcurl_from_go() -> None:
     """Builds grpcurl from its pinned Go module."""
     with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
         module = f"github.com/fullstorydev/grpcurl/cmd/grpcurl@{GRPCURL_VERSION}"
-        run("go", "install", module, env={"GOBIN": scratch})
+        run("go", "install", *GO_FLAGS, module, env={"GOBIN": scratch})
         place(Path(scratch) / "grpcurl", "grpcurl")
 
 
@@ -266,7 +261,6 @@ class Source(NamedTuple):
 
     description: str
     install: Callable[[], None]
-    compiles: bool = False
 
 
 SOURCES: dict[str, list[Source]] = {
@@ -274,38 +268,38 @@ SOURCES: dict[str, list[Source]] = {
         name: [
             Source("PATH", partial(etcd_from_path, name)),
             Source("Debian's package", partial(etcd_from_debian, name)),
-            Source(f"the Go module {ETCD_GO_VERSION}", partial(etcd_from_go, name), compiles=True),
         ]
         for name in ETCD_PACKAGES
     },
     "buf": [Source(f"the npm package {BUF_VERSION}", buf_from_npm)],
-    "grpcurl": [Source(f"the Go module {GRPCURL_VERSION}", grpcurl_from_go, compiles=True)],
+    "grpcurl": [Source(f"the Go module {GRPCURL_VERSION}", grpcurl_from_go)],
     "promtool": [Source("Debian's package", partial(prometheus_from_debian, "promtool"))],
     "prometheus": [Source("Debian's package", partial(prometheus_from_debian, "prometheus"))],
     "otelcol": [Source("tools/otelcol", otelcol_from_go)],
-    "etcd-newest": [
-        Source(f"the Go module {NEWEST_ETCD_VERSION}", newest_etcd_from_go, compiles=True)
-    ],
+    "etcd-3.4": [Source("Debian's package", etcd_3_4_from_debian)],
+    **{
+        name: [Source(f"the Go module {version}", partial(etcd_series_from_go, name))]
+        for name, version in ETCD_GO_VERSIONS.items()
+    },
     "docker-registry": [Source("Debian's package", registry_from_debian)],
     **{name: [Source("conda-forge", partial(from_conda_forge, name))] for name in CONDA_PACKAGES},
 }
 
 
-def obtain(name: str, prebuilt: bool) -> list[str]:
-    """Installs a program from the first source that has it, without compiling if `prebuilt`. Returns lines to print."""
-    if os.access(BIN / name, os.X_OK):
+def obtain(name: str) -> list[str]:
+    """Installs a program from the first source that has it. Returns lines to print."""
+    program = TOOLS / name / "etcd" if name.startswith("etcd-") else BIN / name
+    if os.access(program, os.X_OK):
         return []
     print(f"Installing {name} into .tools ...", flush=True)
     reasons = []
     for source in SOURCES[name]:
-        if prebuilt and source.compiles:
-            continue
         try:
             source.install()
         except (SourceUnavailable, OSError) as error:
             reasons.append(f"  {source.description}: {error}")
         else:
-            return [f"{name}: {version_of(BIN / name)} (from {source.description})"]
+            return [f"{name}: {version_of(program)} (from {source.description})"]
     return [f"warning: could not install {name}; continuing without:", *reasons]
 
 
@@ -328,12 +322,11 @@ def main() -> None:
     """Installs the programs that the command line names, and prints the results."""
     parser = argparse.ArgumentParser(description="Install external programs into .tools.")
     parser.add_argument("programs", nargs="+", choices=["jemalloc", *SOURCES])
-    parser.add_argument("--prebuilt", action="store_true", help="skip sources that need a compiler")
     options = parser.parse_args()
     BIN.mkdir(parents=True, exist_ok=True)
     LIB.mkdir(exist_ok=True)
     for program in options.programs:
-        lines = obtain_allocator() if program == "jemalloc" else obtain(program, options.prebuilt)
+        lines = obtain_allocator() if program == "jemalloc" else obtain(program)
         for line in lines:
             print(line, flush=True)
 

@@ -1,4 +1,4 @@
-"""`tools/install.py` installs only an etcd that controllers accept, and compiles only when allowed."""
+"""`tools/install.py` installs only an etcd that controllers accept, and does not compile it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from controller.eventlog.etcd.program import find_etcd
 from tools import install
 
 
-def install_etcd(clone: Path, *options: str, **scripts: str) -> None:
+def install_etcd(clone: Path, **scripts: str) -> None:
     """Runs a copy of the installer in `clone`, with only the given shell scripts on PATH."""
     for name, script in scripts.items():
         (clone / name).write_text(f"#!/bin/sh\n{script}\n")
         (clone / name).chmod(0o755)
     (clone / "tools").mkdir()
     installer = shutil.copy(install.__file__, clone / "tools")
-    subprocess.run([sys.executable, installer, *options, "etcd"], env={"PATH": clone}, check=True)
+    subprocess.run([sys.executable, installer, "etcd"], env={"PATH": clone}, check=True)
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,7 @@ def test_the_installer_and_the_controller_accept_the_same_versions(
         find_etcd(str(tmp_path / "etcd"))
 
 
-@pytest.mark.parametrize(("options", "compiles"), [([], True), (["--prebuilt"], False)])
-def test_prebuilt_skips_the_compiler(options: list[str], compiles: bool, tmp_path: Path) -> None:
-    install_etcd(tmp_path, *options, go=': > "$0.called"')
+def test_etcd_is_not_compiled_when_no_binary_is_available(tmp_path: Path) -> None:
+    install_etcd(tmp_path, go=': > "$0.called"')
 
-    assert (tmp_path / "go.called").exists() == compiles
+    assert not (tmp_path / "go.called").exists()
