@@ -5,6 +5,7 @@
 export CI=true
 export PATH=$PWD/.tools/bin:$PATH
 unset PYTHONDONTWRITEBYTECODE
+export CURRENT_ETCD=3.7
 PYTEST=(.venv/bin/pytest --dist loadfile -n "${PROCESS_WORKERS:-4}")
 
 # Installs Debian packages, unless all are present.
@@ -21,6 +22,13 @@ set_up_process_tests() {
     install_packages age chromium chromium-headless-shell gnutls-bin haproxy jq libtss2-tcti-swtpm0 opensc \
         openssh-client openssh-server procps softhsm2 swtpm swtpm-tools tpm2-tools
     make setup tools
+}
+
+# Makes the rest of the stage use this etcd release series, and fails if it cannot be installed.
+use_etcd() {
+    python3 tools/install.py "etcd-$1"
+    test -x ".tools/etcd-$1/etcd"
+    export SOUVERIX_TEST_ETCD=$1 PATH=$PWD/.tools/etcd-$1:$PATH
 }
 
 # Runs pytest with the arguments. Unless RERUN=0, reruns failed tests once, and reports them as flaky if they pass.

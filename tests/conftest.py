@@ -29,7 +29,7 @@ from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
 from tests.registry import Cosign, Registry, SignedImage, sign_images
 from tests.softhsm import SoftHsm, softhsm_in
-from tools.lab import swtpm
+from tools.lab import processes, swtpm
 
 IN_CI = os.environ.get("CI") == "true"
 TESTS = Path(__file__).parent
@@ -168,11 +168,10 @@ async def clock(
 
 def find_program(name: str) -> Path:
     """Returns a program from `.tools/bin` or PATH. Skips the test if there is none."""
-    search = os.pathsep.join([str(TOOLS_BIN), os.environ.get("PATH", os.defpath)])
-    found = shutil.which(name, path=search)
-    if found is None:
-        pytest.skip(f"{name} is neither in .tools/bin nor on PATH: try `make tools`")
-    return Path(found)
+    try:
+        return Path(processes.find_program(name))
+    except FileNotFoundError as error:
+        pytest.skip(str(error))
 
 
 @pytest.fixture(scope="session")

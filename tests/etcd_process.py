@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import http.client
+import shutil
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from controller.eventlog.etcd.access import Password
+from controller.eventlog.etcd.program import release_series
+from tests.conftest import find_program
 from tests.processes import ProcessStarter, RunningProcess, accepts_connections, free_port
 
 
@@ -22,7 +27,9 @@ class EtcdProcess:
         name: str = "test",
     ) -> None:
         self._starter = starter
+        self._binary = binary
         self._tls = tls
+        self._login: list[str] = []
         self.name = name
         self.data = data
         self.port = free_port()
@@ -39,6 +46,7 @@ class EtcdProcess:
             # Short elections allow short leases, and so short tests.
             "--heartbeat-interval=50",
             "--election-timeout=500",
+            "--bcrypt-cost=4",
             "--logger=zap",
             "--log-level=error",
             *flags,
@@ -49,6 +57,49 @@ class EtcdProcess:
     def endpoint(self) -> str:
         """The address for clients. It stays the same after a restart."""
         return f"127.0.0.1:{self.port}"
+
+    @property
+    def series(self) -> tuple[int, int]:
+        """The major and minor version."""
+        return release_series(str(self._binary))
+
+    def ctl(self, *arguments: str) -> str:
+        """Runs etcdctl as the operator, without TLS, and returns its output."""
+        options = (f"--endpoints={self.endpoint}", "--dial-timeout=60s", "--command-timeout=60s")
+        return _run("etcdctl", *options, *self._login, *arguments)
+
+    def require_password(self, prefix: str) -> Password:
+        """Enables authentication. Returns a user who may only access the keys below `prefix`."""
+        for command in (
+            "user add root:example",
+            "user add souverix:example",
+            "role add souverix",
+            f"role grant-permission souverix --prefix readwrite {prefix}/",
+            "user grant-role souverix souverix",
+            "auth enable",
+        ):
+            self.ctl(*command.split())
+        self._login = ["--user=root:example"]
+        return Password("souverix", "example")
+
+    def save_snapshot(self, name: str) -> None:
+        """Saves a snapshot beside the data directory."""
+        self.ctl("snapshot", "save", str(self.data.with_name(f"{name}.db")))
+
+    def restore_snapshot(self, name: str, *flags: str) -> None:
+        """Kills etcd, replaces its data by `snapshot restore` with the flags, and starts it again."""
+        self.kill()
+        shutil.rmtree(self.data)
+        _run(
+            "etcdctl" if self.series == (3, 4) else "etcdutl",
+            *("snapshot", "restore", str(self.data.with_name(f"{name}.db"))),
+            f"--data-dir={self.data}",
+            f"--name={self.name}",
+            f"--initial-cluster={self.name}={self.peer_url}",
+            f"--initial-advertise-peer-urls={self.peer_url}",
+            *flags,
+        )
+        self.start()
 
     def join(self, members: Sequence[EtcdProcess], state: str) -> None:
         """Makes it one of several members when it starts with no data. `state` of the cluster: "new" or "existing"."""
@@ -99,3 +150,10 @@ class EtcdProcess:
             return False
         finally:
             connection.close()
+
+
+def _run(program: str, *arguments: str) -> str:
+    command = [str(find_program(program)), *arguments]
+    done = subprocess.run(command, env={}, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

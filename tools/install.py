@@ -237,7 +237,7 @@ def otelcol_from_go() -> None:
     """Builds a minimal OpenTelemetry Collector, because neither Debian nor conda-forge packages one."""
     with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
         module = shutil.copytree(ROOT / "tools" / "otelcol", Path(scratch) / "module")
-        run("go", "build", "-mod=mod", "-trimpath", "-o", "otelcol", ".", cwd=module)
+        run("go", "build", "-mod=mod", *GO_FLAGS, "-o", "otelcol", ".", cwd=module)
         place(module / "otelcol", "otelcol")
 
 

@@ -28,7 +28,7 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
-from controller.eventlog.etcd.program import etcd_environment, find_etcd
+from controller.eventlog.etcd.program import etcd_environment, find_etcd, release_series
 from controller.eventlog.membership import ClusterMember, Membership
 from souverix.tasks import restart_on_failure, spawn
 
@@ -61,11 +61,6 @@ OUTPUT_BYTES = 4 * 1024 * 1024
 """If etcd's output file is larger than this, a start begins a new file and keeps one old one."""
 OUTPUT_TAIL_LINES = 5
 """Number of lines of etcd's output that an error quotes."""
-_MEMBER_ENVIRONMENT = {
-    "NO_PROXY": "*",
-    # A member may connect from another address than the one at which it is reached.
-    "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",
-}
 
 _log = logging.getLogger(__name__)
 
@@ -76,6 +71,7 @@ class EmbeddedEtcd:
     def __init__(self, binary: str, directory: Path, member: ClusterMember | None = None) -> None:
         self._binary = binary
         self._member = member
+        self._member_environment: dict[str, str] = {}
         self._directory = directory
         self._output_path = directory / "etcd.log"
         self._tls: TlsFiles | None = None
@@ -119,6 +115,7 @@ class EmbeddedEtcd:
         except OSError as error:
             raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
         if member is not None:
+            self._member_environment = await asyncio.to_thread(_member_environment, program)
             _log.info("waiting for a majority of etcd's members", extra={"member": member.address})
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _free_ports()
@@ -197,7 +194,7 @@ class EmbeddedEtcd:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=etcd_environment() | (_MEMBER_ENVIRONMENT if self._member else {}),
+                env=etcd_environment() | self._member_environment,
             )
         return self._process
 
@@ -259,8 +256,7 @@ class EmbeddedEtcd:
             with suppress(EtcdError):
                 # The version is checked when the log is opened.
                 async with Etcd(replace(self.access, accept_lossy_versions=True)) as etcd:
-                    status = await etcd.status()
-                    if status.leader and not status.isLearner:
+                    if (await etcd.status()).leader:
                         return
             await asyncio.sleep(HEALTH_PAUSE_S)
 
@@ -271,6 +267,12 @@ class EmbeddedEtcd:
         except OSError as error:
             return f"nothing ({error})"
         return " | ".join(line.strip() for line in lines) or "nothing"
+
+
+def _member_environment(program: str) -> dict[str, str]:
+    # A member may connect from another address than the one at which it is reached. etcd 3.6 renamed this option.
+    prefix = "ETCD" if release_series(program) >= (3, 6) else "ETCD_EXPERIMENTAL"
+    return {"NO_PROXY": "*", f"{prefix}_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true"}
 
 
 def _free_ports() -> tuple[int, int]:

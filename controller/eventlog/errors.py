@@ -22,6 +22,10 @@ class LogUnavailable(LogError):
     """The store cannot be reached, or has no room. Nothing was written; the call may be repeated later."""
 
 
+class LogReplaced(LogUnavailable):
+    """The store was restored or replaced while the log was open. Nothing was written; the log must be reopened."""
+
+
 class OutcomeUnknown(LogError):
     """A commit may or may not be stored, and the store did not answer in time.
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from controller.eventlog.errors import LogCorrupt, LogRefused, LogUnavailable
-from controller.eventlog.etcd.errors import EtcdError, EtcdRefused
+from controller.eventlog.errors import LogCorrupt, LogRefused, LogReplaced, LogUnavailable
+from controller.eventlog.etcd.errors import EtcdError, EtcdRefused, OtherCluster
 
 
 class Layout:
@@ -20,6 +20,8 @@ class Layout:
         self.token_base = f"{prefix}/token-base".encode()
         #: Names the store from which a log is being copied here.
         self.incoming = f"{prefix}/incoming".encode()
+        #: The highest incarnation that a replica has chosen after detecting a restore.
+        self.incarnation = f"{prefix}/incarnation".encode()
         #: Where the log ends.
         self.head = f"{prefix}/head".encode()
         #: Where etcd's part of the log begins; absent if that is the first commit.
@@ -61,5 +63,7 @@ def as_log_errors() -> Iterator[None]:
         yield
     except EtcdRefused as error:
         raise LogRefused(str(error)) from error
+    except OtherCluster as error:
+        raise LogReplaced(str(error)) from error
     except EtcdError as error:
         raise LogUnavailable(str(error)) from error

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from controller.eventlog.disk import refusal_at
+from controller.eventlog.embedded_etcd import QUOTA_BYTES
 from controller.eventlog.encoding import decode_head, encode_commit, encode_head, hash_before_in
 from controller.eventlog.errors import (
     CommitTooLarge,
@@ -20,6 +21,7 @@ from controller.eventlog.errors import (
     HeadMoved,
     LogCorrupt,
     LogRefused,
+    LogReplaced,
     LogUnavailable,
     OutcomeUnknown,
 )
@@ -154,11 +156,11 @@ class EtcdLog:
         await self._etcd.close()
 
     async def head(self) -> Head:
-        """Implements Log.head. Raises `LogCorrupt` if the head is missing."""
+        """Implements Log.head. Raises `LogReplaced` if the head is missing, or another cluster answers."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.head)
         if not reply.kvs:
-            raise LogCorrupt(f"{self._layout.head.decode()} is gone")
+            raise LogReplaced(f"{self._layout.head.decode()} is gone")
         return decode_head(reply.kvs[0].value)
 
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
@@ -291,12 +293,14 @@ class EtcdLog:
         raise HeadMoved(f"the log starts at {start_offset}, not at {expected.next_offset}")
 
     async def reclaim(self) -> Reclaimed:
-        """Implements StoredLog.reclaim. Makes the file smaller only if the etcd is embedded.
+        """Implements StoredLog.reclaim. Does nothing on an external cluster, which its operator maintains.
 
         Deleted keys stay in etcd's history until it is compacted. Their pages can then be reused, but the file keeps
         its size. Only a rewrite (defragmentation) makes it smaller, and the member answers no calls meanwhile. The time
         depends on the space in use: 0.7 s were measured with 130 MB in use, 5.3 s with 1.7 GB.
         """
+        if self._own_directory is None:
+            return Reclaimed(0, 0.0)
         self._check_disk_space()
         with as_log_errors():
             start = (await self._etcd.range(self._layout.start)).kvs
@@ -311,7 +315,7 @@ class EtcdLog:
                 before.free_bytes >= max(MIN_FREE_BYTES, MIN_FREE_SHARE * before.file_bytes)
                 and before.file_bytes - before.free_bytes <= MAX_REWRITTEN_BYTES
             )
-            if self._own_directory is None or not is_worth_it:
+            if not is_worth_it:
                 return Reclaimed(0, 0.0)
             began_s = time.monotonic()
             await self._etcd.defragment(REWRITE_TIMEOUT_S)
@@ -325,9 +329,9 @@ class EtcdLog:
             status = await self._etcd.status()
         full = any("alarm:NOSPACE" in problem for problem in status.errors)
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
-        return Space(
-            status.dbSize, free_bytes, f"its etcd has no room: {MAKE_ROOM}" if full else ""
-        )
+        refusal = f"its etcd has no room: {MAKE_ROOM}" if full else ""
+        quota_bytes = QUOTA_BYTES if self._own_directory else status.dbSizeQuota
+        return Space(status.dbSize, free_bytes, refusal, quota_bytes if quota_bytes > 0 else None)
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""

@@ -7,6 +7,7 @@ to watching.
 from __future__ import annotations
 
 import asyncio
+import logging
 from array import array
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -46,6 +47,8 @@ at once.
 
 MAX_PAGE_COMMITS = 4096
 """Maximum number of commits in one page. A larger page of small commits saves nothing compared with its round trip."""
+
+_log = logging.getLogger(__name__)
 
 
 class CommitSizes:
@@ -192,7 +195,6 @@ class CommitReader:
                 async with aclosing(self._to_the_end(chain.next_offset)) as pages:
                     async for page in pages:
                         revision = page.header.revision
-                        backoff.reset()
                         if page.kvs:
                             yield [self._verified(chain, kv) for kv in page.kvs]
                 changes_from = self._etcd.watch(
@@ -200,11 +202,16 @@ class CommitReader:
                 )
                 async with aclosing(changes_from) as watch:
                     async for changes in watch:
-                        commits = self._new_commits(chain, changes)
-                        if commits:
-                            yield commits
-            except (Compacted, EtcdUnavailable):
-                # In both cases, continue at the next offset; no revision is needed.
+                        backoff.reset()
+                        appended = [event.kv for event in changes if event.type == pb.Event.PUT]
+                        if appended:
+                            if appended[0].key != self._layout.commit(chain.next_offset):
+                                break  # Only a read can tell whether the gap is in the watch or in the log.
+                            yield [self._verified(chain, kv) for kv in appended]
+                        elif not changes and (await self.page(chain.next_offset)).kvs:
+                            break  # The watch is stalled.
+            except (Compacted, EtcdUnavailable) as error:
+                _log.info("watch of %s interrupted: %s; retrying", self._layout.prefix, error)
                 await asyncio.sleep(backoff.next_s())
             except EtcdRefused as error:
                 raise LogRefused(str(error)) from error
@@ -227,11 +234,3 @@ class CommitReader:
 
     def _verified(self, chain: Chain, kv: pb.KeyValue) -> CommitAt:
         return chain.take(self._layout.offset_of(kv.key), kv.value)
-
-    def _new_commits(self, chain: Chain, changes: Sequence[pb.Event]) -> list[CommitAt]:
-        commits: list[CommitAt] = []
-        for event in changes:
-            offset = self._layout.offset_of(event.kv.key)
-            if event.type == pb.Event.PUT and offset >= chain.next_offset:
-                commits.append(chain.take(offset, event.kv.value))
-        return commits

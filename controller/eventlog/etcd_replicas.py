@@ -68,6 +68,21 @@ class EtcdReplicas:
         with as_log_errors():
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
 
+    async def announce_incarnation(self, incarnation: int) -> None:
+        """Asks every leader to write under this incarnation or a later one. Never lowers the announced value."""
+        key, value = self._layout.incarnation, b"%016x" % incarnation
+        is_higher = pb.Compare(
+            key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=value
+        )
+        with as_log_errors():
+            await self._etcd.txn([is_higher], success=[], failure=[put(key, value)])
+
+    async def announced_incarnation(self) -> int:
+        """Returns the highest announced incarnation, or 0."""
+        with as_log_errors():
+            reply = await self._etcd.range(self._layout.incarnation)
+        return int(reply.kvs[0].value, 16) if reply.kvs else 0
+
     async def members(self) -> dict[str, pb.Member]:
         """Returns the members of the cluster, by the HOST:PORT at which their peers reach them."""
         with as_log_errors():

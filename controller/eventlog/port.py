@@ -50,6 +50,8 @@ class Space(NamedTuple):
     free_bytes: int
     refusal: str = ""
     """Why the store takes no writes, with the operator's next step; empty when it does."""
+    quota_bytes: int | None = None
+    """The file size at which the store rejects writes; None if there is no quota, or it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +202,10 @@ class StoredLog(Log, Protocol):
         """Return trimmed space to the system, as far as possible now. Raises LogUnavailable, LogRefused."""
 
     async def space(self) -> Space:
-        """Return the store's disk usage; for a shared store, that of all its users. Raises LogUnavailable."""
+        """Return the store's disk usage; for a shared store, that of all its users.
+
+        Raises LogUnavailable, and LogRefused if this user may not read the usage.
+        """
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Publish that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""

@@ -20,7 +20,7 @@ import os
 import sqlite3
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -252,11 +252,17 @@ class SqliteLog:
                 await asyncio.sleep(POLL_S)
 
     async def _campaign(self, candidate: str) -> SqliteLeadershipLease:
-        lock = await self._lock()
+        held = ExitStack()
         try:
+            while (lock := await self._run(lambda: self._try_lock_into(held))) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
             token = await self._run(lambda: self._elect(candidate))
         except BaseException:
-            os.close(lock)
+            # In the thread, after all earlier work: a cancelled attempt may still take the lock.
+            if self._closed:
+                held.close()
+            else:
+                self._thread.submit(held.close)
             raise
         lease = SqliteLeadershipLease(lock, Leadership(token))
         self._leases = [earlier for earlier in self._leases if earlier.valid] + [lease]
@@ -459,12 +465,10 @@ class SqliteLog:
         self._refuse_trimmed(offset)
         raise LogCorrupt(f"commit {offset} is missing")
 
-    async def _lock(self) -> int:
-        while True:
-            lock = await self._run(lambda: self._try_lock(fcntl.LOCK_EX))
-            if lock is not None:
-                return lock
-            await asyncio.sleep(POLL_S)
+    def _try_lock_into(self, held: ExitStack) -> int | None:
+        if (lock := self._try_lock(fcntl.LOCK_EX)) is not None:
+            held.callback(os.close, lock)
+        return lock
 
     def _try_lock(self, kind: int) -> int | None:
         """Return an open file with the lock, or None if another process holds a conflicting lock."""

@@ -40,20 +40,29 @@ class Continuity(enum.Enum):
     """Another store, or a newly created log."""
 
 
+async def continues(log: Log, head: Head, seen: Head) -> bool:
+    """Return whether the log, whose head was just read, contains the history that ends at `seen`.
+
+    Raises LogUnavailable, LogCorrupt.
+    """
+    if head.nonce != seen.nonce or head.next_offset <= seen.next_offset:
+        return head == seen
+    try:
+        return await log.hash_before(seen.next_offset) == seen.hash
+    except IndexError:
+        return False  # The log was rolled back after its head was read.
+    except HashUnknown:
+        return True  # `seen` is older than the retained history.
+
+
 async def check_continuity(witness: Witness, log: Log) -> Continuity:
     """Compare an opened log with the witness. Raises LogUnavailable, LogCorrupt."""
     head = await log.head()
-    seen = witness.head
-    if witness.identity != log.identity or seen.nonce != head.nonce:
+    if witness.head.nonce != head.nonce:
         return Continuity.OTHER_LOG
-    if head.next_offset < seen.next_offset:
+    if not await continues(log, head, witness.head):
         return Continuity.REWOUND
-    try:
-        is_same = await log.hash_before(seen.next_offset) == seen.hash
-    except HashUnknown:
-        # The witness is older than the history that is kept, and the log continues from there.
-        return Continuity.SAME
-    return Continuity.SAME if is_same else Continuity.REWOUND
+    return Continuity.SAME if witness.identity == log.identity else Continuity.OTHER_LOG
 
 
 async def is_lost(witness: Witness, log: Log) -> bool:

@@ -1,6 +1,15 @@
-"""The small files beside the log, on each replica's own disk: the incarnation, and the witness of the log.
+"""Detects that the log was restored to an earlier state, and starts a new incarnation when it was.
 
-With them, any replica notices after a restore that the log was set back.
+Invariant: a replica applies and appends only commits that continue the hash chain that it has applied. Nothing else
+reveals a restore. An etcd snapshot restore can keep the cluster ID, raise the revision and revive leases, and another
+replica can have extended the log to its former length.
+
+- At startup, the log is compared with the witness: a local file with the last applied head.
+- A running replica compares every head that it reads. On a mismatch, it persists the witness and restarts in process.
+- Every append is conditional on the applied head.
+
+Replicas can disagree. One that was down since before the snapshot notices nothing, and may become leader, so the others
+announce the new incarnation in etcd. One that notices the restore late adopts the incarnation that it finds in the log.
 """
 
 from __future__ import annotations
@@ -9,14 +18,24 @@ import asyncio
 import json
 import logging
 import os
-from collections.abc import Awaitable, Callable
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 from controller.config.sections import ControllerConfig
-from controller.eventlog.errors import LogError, LogLost
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.errors import LogLost, LogReplaced
+from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.local_log import is_shared, local_logs
-from controller.eventlog.port import Head, Log
-from controller.eventlog.witness import Continuity, Witness, WitnessFile, check_continuity, is_lost
+from controller.eventlog.port import EMPTY_HASH, Head, Log
+from controller.eventlog.witness import (
+    Continuity,
+    Witness,
+    WitnessFile,
+    check_continuity,
+    continues,
+    is_lost,
+)
 from federation.state.state import State
 from souverix.trust.durable_files import write_durably
 
@@ -73,23 +92,91 @@ async def open_and_check(
     return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
 
 
-async def persist_witness(
-    file: WitnessFile, log: Log, state: State, known_head: Callable[[], Awaitable[Head]]
-) -> None:
-    """Stores the head of the log that this replica knows, until cancelled. Logs each new reason why it cannot."""
-    stored, logged_error = -1, ""
-    while True:
-        await asyncio.sleep(WITNESS_INTERVAL_S)
-        if state.next_offset == stored:
-            continue
+class ContinuityGuard:
+    """Verifies that the stored log continues what one replica has applied."""
+
+    def __init__(self, config: ControllerConfig, log: Log, state: State) -> None:
+        #: The head after the last applied commit. The replica advances it.
+        self.applied = Head(0, EMPTY_HASH, b"")
+        self.incarnation_file = IncarnationFile(config.controller.data_dir)
+        self._config = config
+        self._log = log
+        self._state = state
+        self._witness = witness_in(config.controller.data_dir)
+        store = log.store if isinstance(log, ArchivedLog) else log
+        self._replicas = store.replicas if isinstance(store, EtcdLog) else None
+        self._mismatch = ""
+        self._mismatch_found = asyncio.Event()
+
+    async def open(self) -> Continuity:
+        """Opens the log, and compares it with the witness. Raises `LogError`."""
+        head, continuity = await open_and_check(self._witness, self._log, self._config)
+        self.applied = Head(0, EMPTY_HASH, head.nonce)
+        return continuity
+
+    async def choose_incarnation(self, continuity: Continuity) -> int:
+        """Returns the incarnation to write under, once the log is replayed. Raises `LogError`, `OSError`.
+
+        After a restore this is a new one, so that no sequence number stands for two events.
+        """
+        stored = await asyncio.to_thread(self.incarnation_file.load)
+        in_log = self._state.own_incarnation()
+        # This replica has applied the history that both logs share, so a later incarnation started after the restore.
+        is_handled = continuity is Continuity.REWOUND and 0 < stored < in_log
+        needs_new = continuity is not Continuity.SAME and not is_handled
+        chosen = max(stored, in_log) + (1 if needs_new else 0)
+        await asyncio.to_thread(self.incarnation_file.advance, chosen, required=needs_new)
+        if chosen > in_log and self._replicas is not None:
+            await self._replicas.announce_incarnation(chosen)
+        return chosen
+
+    async def announced_incarnation(self) -> int:
+        """Returns the highest incarnation that any replica has chosen after a restore, or 0. Raises `LogError`."""
+        return await self._replicas.announced_incarnation() if self._replicas else 0
+
+    async def read_head(self) -> Head:
+        """Returns the stored head, which continues the applied one.
+
+        Raises `LogReplaced` if it does not, which also ends `run`, and the other subclasses of `LogError`.
+        """
+        # The read is linearizable, so it includes everything that was applied before it started.
+        applied = self.applied
         try:
-            head = await known_head()
-            await asyncio.to_thread(file.store, Witness(log.identity, head))
-            stored = head.next_offset
-        except (OSError, LogError, IndexError) as error:
-            if str(error) != logged_error:
-                _log.error("failed to persist the log witness", extra={"error": str(error)})
-            logged_error = str(error)
+            head = await self._log.head()
+        except LogReplaced as error:
+            self._mismatch = str(error)
+        else:
+            if head == self.applied or await continues(self._log, head, applied):
+                return head
+            self._mismatch = (
+                f"the stored log ({head.next_offset} commits) does not continue the "
+                f"{applied.next_offset} commits that this replica has applied"
+            )
+        self._mismatch_found.set()
+        raise LogReplaced(self._mismatch)
+
+    async def run(self) -> None:
+        """Keeps the witness current. After a mismatch, persists it a last time and raises `LogReplaced`."""
+        persisted, logged_error, is_last = None, "", False
+        while not is_last:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WITNESS_INTERVAL_S):
+                    is_last = await self._mismatch_found.wait()
+            if (head := self.applied) == persisted:
+                continue
+            try:
+                await asyncio.to_thread(self._persist, head, self._state.own_incarnation())
+                persisted = head
+            except OSError as error:
+                if str(error) != logged_error:
+                    _log.error("failed to persist the log witness", extra={"error": str(error)})
+                logged_error = str(error)
+        raise LogReplaced(self._mismatch)
+
+    def _persist(self, head: Head, incarnation: int) -> None:
+        # `choose_incarnation` requires that the incarnation file is never older than the witness.
+        self.incarnation_file.advance(incarnation)
+        self._witness.store(Witness(self._log.identity, head))
 
 
 class IncarnationFile:
@@ -97,6 +184,7 @@ class IncarnationFile:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "incarnation.json"
+        self._lock = threading.Lock()
 
     def load(self) -> int:
         """Returns the stored incarnation; 0 when there is no file."""
@@ -106,13 +194,15 @@ class IncarnationFile:
             return 0
         return incarnation
 
-    def store(self, incarnation: int, *, required: bool = True) -> None:
-        """Replaces the file atomically: after a crash it holds the old or the new incarnation.
+    def advance(self, incarnation: int, *, required: bool = True) -> None:
+        """Stores the incarnation atomically, unless the file holds the same or a later one.
 
         With `required=False`, a failure is only logged. This is safe when the log holds the same incarnation.
         """
         try:
-            write_durably(self._path, json.dumps({"incarnation": incarnation}).encode())
+            with self._lock:
+                if incarnation > self.load():
+                    write_durably(self._path, json.dumps({"incarnation": incarnation}).encode())
         except OSError as error:
             if required:
                 raise

@@ -11,10 +11,10 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from controller.eventlog.errors import LogError
-from controller.eventlog.port import Log
+from controller.eventlog.port import Head
 from controller.readmodel.changes import Changes
 from federation.state.state import State
 
@@ -36,9 +36,13 @@ class LogFreshness:
     """How current one replica is."""
 
     def __init__(
-        self, log: Log, state: State, changes: Changes, is_leader: Callable[[], bool]
+        self,
+        read_head: Callable[[], Awaitable[Head]],
+        state: State,
+        changes: Changes,
+        is_leader: Callable[[], bool],
     ) -> None:
-        self._log = log
+        self._read_head = read_head
         self._state = state
         self._changes = changes
         self._is_leader = is_leader
@@ -58,7 +62,7 @@ class LogFreshness:
     async def confirm(self) -> None:
         """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
         requested_s = time.monotonic()
-        head = await self._log.head()
+        head = await self._read_head()
         progressed = asyncio.Event()
         with self._changes.listen(lambda _: progressed.set()):
             while self._state.next_offset < head.next_offset:

@@ -18,10 +18,15 @@ from controller.auth.authorizer import Authorizer
 from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
-from controller.eventlog.errors import LogError, LogUnavailable
-from controller.eventlog.port import EMPTY_HASH, Head, LeadershipLease, Log, hash_after
+from controller.eventlog.errors import (
+    HashUnknown,
+    LogCorrupt,
+    LogError,
+    LogReplaced,
+    LogUnavailable,
+)
+from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log
 from controller.eventlog.recent_commits import RecentCommits
-from controller.eventlog.witness import Continuity
 from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations
@@ -39,16 +44,11 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
 from controller.replica.arrivals import Arrivals
-from controller.replica.continuity import (
-    IncarnationFile,
-    open_and_check,
-    persist_witness,
-    witness_in,
-)
+from controller.replica.continuity import ContinuityGuard
 from controller.replica.durability import Durability
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, candidate_of
-from controller.replica.log_freshness import LogFreshness
+from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
 from controller.replica.retrying_commits import (
     RETRY_S,
     LeaderTask,
@@ -146,8 +146,12 @@ class Replica:
         #: The private keys that all replicas have, and this replica's key store.
         self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
         self.leader_hint = LeaderHint(log, candidate_of(config))
+        #: Detects a restore of the log. Read the log's head through it.
+        self.continuity = ContinuityGuard(config, log, self.state)
         #: How current this replica's copy of the log is.
-        self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_leader)
+        self.freshness = LogFreshness(
+            self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
+        )
         self.writer = Writer(
             self.state,
             self.journal,
@@ -172,10 +176,6 @@ class Replica:
         self._blocked = ""
         self._blocked_changed = asyncio.Event()
         self._recent = RecentCommits()
-        #: The log's chain hash after the last applied commit.
-        self._log_hash = EMPTY_HASH
-        self._witness = witness_in(config.controller.data_dir)
-        self._incarnation_file = IncarnationFile(config.controller.data_dir)
         self._replayed = asyncio.Event()
 
     # Used by services.
@@ -274,11 +274,15 @@ class Replica:
         try:
             await self._open()
             await run_until_failure(
-                persist_witness(self._witness, self.log, self.state, self._known_head),
+                self.continuity.run(),
+                self._watch_announcements(),
                 self.nodes.run(),
                 self.freshness.run(),
                 self._run_elections(),
             )
+        except LogReplaced as error:
+            _log.error("event log was restored; reopening it", extra={"reason": str(error)})
+            raise RebuildRequired(None) from error
         finally:
             await run_uninterrupted(self.store.close())
 
@@ -293,20 +297,20 @@ class Replica:
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
-        head, continuity = await open_and_check(self._witness, self.log, self.config)
-        self.log_nonce = head.nonce
+        continuity = await self.continuity.open()
+        self.log_nonce = self.continuity.applied.nonce
         snapshot = await self.store.open(
             self.log_nonce, self.log.hash_before, anew=self._replays_from_start
         )
         if snapshot is not None:
-            self._log_hash = snapshot.log_hash
+            self.continuity.applied = Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce)
             await self.nodes.restore(self.store.summaries())
         await self._replay()
         if not self.state.validity.is_final:
             raise RebuildRequired(self.state.validity.to_preload())
         check_roots(self.state, self.config)
         check_parent(self.config, self.state)
-        self.incarnation = self._choose_incarnation(continuity)
+        self.incarnation = await self.continuity.choose_incarnation(continuity)
         await self.keys.fetch()
         self._replayed.set()
         _log.info(
@@ -318,38 +322,35 @@ class Replica:
             },
         )
 
-    def _choose_incarnation(self, continuity: Continuity) -> int:
-        """Returns the incarnation to write under. If the log was set back or replaced, this is a new one: no sequence
-        number may stand for two events.
-        """
-        stored = self._incarnation_file.load()
-        highest = max(stored, self.state.own_incarnation())
-        chosen: int = highest if continuity is Continuity.SAME else highest + 1
-        if chosen != stored:
-            self._incarnation_file.store(chosen, required=continuity is not Continuity.SAME)
-        return chosen
-
     async def _replay(self) -> None:
         while commits := await self.log.read(self.state.next_offset, REPLAY_READ_BYTES):
-            for offset, data in commits:
-                self._apply(offset, data)
+            await self.continuity.read_head()
+            await self._apply_page(commits)
             await asyncio.sleep(0)
-            await self.store.wait_for_writer()
 
-    def _apply(self, offset: int, data: bytes) -> None:
-        commit = event_pb2.Commit.FromString(data)
-        applied = self.state.apply(offset, commit)
-        rebuild = self._applied(applied, commit, len(data), hash_after(self._log_hash, data))
-        if rebuild is not None:
-            raise rebuild
+    async def _apply_page(self, commits: list[CommitAt]) -> None:
+        end, end_hash = commits[-1][0] + 1, None
+        if isinstance(self.log, ArchivedLog) and end <= self.log.start:
+            # Retention rewrites archived commits, so their bytes may no longer yield the chain's hash.
+            with contextlib.suppress(HashUnknown):
+                end_hash = await self.log.hash_before(end)
+        for offset, data in commits:
+            head = self.continuity.applied.after(data)
+            if head.next_offset == end and end_hash is not None:
+                head = Head(end, end_hash, head.nonce)
+            commit = event_pb2.Commit.FromString(data)
+            rebuild = self._applied(self.state.apply(offset, commit), commit, len(data), head)
+            if rebuild is not None:
+                raise rebuild
+        await self.store.wait_for_writer()
 
     def _applied(
-        self, applied: Applied, commit: event_pb2.Commit, size: int, log_hash: bytes
+        self, applied: Applied, commit: event_pb2.Commit, size: int, head: Head
     ) -> RebuildRequired | None:
         """Passes an applied commit to all parts that follow the log. Returns an exception that the caller must raise
         after it has answered clients, or None.
         """
-        self._log_hash = log_hash
+        self.continuity.applied = head
         GC_TUNER.committed(size)
         self.applied_bytes += size
         self._recent.add(commit, size)
@@ -357,7 +358,7 @@ class Replica:
         self.revocations.note(applied)
         self.membership_copies.note(applied)
         self.histories.record_commit(applied)
-        self.store.record_commit(applied, log_hash)
+        self.store.record_commit(applied, head.hash)
         self.changes.publish(applied)
         if applied.authority_changed and self._replayed.is_set():
             return self._on_control_change()
@@ -388,14 +389,14 @@ class Replica:
         raises: `JournalClosed` if this replica restarts, or has not read its log to the end, or `LogError`.
         """
         journal, identity = self.journal(), self.config.controller
-        if (await self.log.head()).next_offset != self.state.next_offset:
+        if (await self.continuity.read_head()).next_offset != self.state.next_offset:
             raise JournalClosed("this replica is behind its log")
         _log.error(
             "event log rollback detected: a peer is ahead; starting a new incarnation",
             extra={"peer": peer, "forgotten_incarnation": incarnation},
         )
         await asyncio.sleep(pause_s(self.state, key_of(identity.domain, identity.id)))
-        await asyncio.to_thread(self._incarnation_file.store, incarnation + 1)
+        await asyncio.to_thread(self.continuity.incarnation_file.advance, incarnation + 1)
         # Another replica may win the next election, and can learn of the rollback only from the log.
         self.incarnation = max(self.incarnation, incarnation + 1)
         journal.identity = self.identity
@@ -423,6 +424,8 @@ class Replica:
         try:
             await asyncio.wait({follower, campaign}, return_when=asyncio.FIRST_COMPLETED)
             if not follower.done():
+                # Inside the `try`, so that a cancellation during this wait still releases the lease.
+                await cancel_and_wait(follower, keys)
                 return campaign.result()
             follower.result()
             raise RuntimeError("the log follower exited unexpectedly")
@@ -440,20 +443,44 @@ class Replica:
                 await campaign.result().release()
 
     async def _follow(self) -> None:
-        async with contextlib.aclosing(self.log.follow(self.state.next_offset)) as pages:
-            async for commits in pages:
-                for offset, data in commits:
-                    self._apply(offset, data)
-                await self.store.wait_for_writer()
+        while True:
+            with contextlib.suppress(LogUnavailable):
+                await self._follow_until_outage()
+            await asyncio.sleep(RETRY_S)
+
+    async def _follow_until_outage(self) -> None:
+        first_offset = self.state.next_offset
+        try:
+            async with contextlib.aclosing(self.log.follow(first_offset)) as pages:
+                async for commits in pages:
+                    # The log verifies that later pages continue the first one.
+                    if commits[0][0] == first_offset:
+                        await self.continuity.read_head()
+                    await self._apply_page(commits)
+        except LogCorrupt:
+            await self.continuity.read_head()  # A restore also breaks the chain.
+            raise
+
+    async def _watch_announcements(self) -> None:
+        """Raises `LogReplaced` on a leader once another replica announces a restore that this one did not notice."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            try:
+                announced = await self.continuity.announced_incarnation() if self.is_leader else 0
+            except LogError:
+                continue  # `LogFreshness` reports outages.
+            if announced > self.incarnation:
+                raise LogReplaced(f"another replica has announced incarnation {announced}")
 
     async def _run_as_leader(self, lease: LeadershipLease) -> None:
         """Writes until the lease is lost or the journal fails."""
         try:
-            head = await self.log.head()
-            while self.state.next_offset < head.next_offset:
+            head = await self.continuity.read_head()
+            if self.state.next_offset < head.next_offset:
                 await self._replay()
             # Another replica may have begun a new incarnation since this one opened the log.
-            self.incarnation = max(self.incarnation, self.state.own_incarnation())
+            announced = await self.continuity.announced_incarnation()
+            self.incarnation = max(self.incarnation, self.state.own_incarnation(), announced)
             await self.keys.fetch()
         except LogUnavailable as error:
             _log.warning(
@@ -465,12 +492,12 @@ class Replica:
         journal = Journal(
             self.log,
             lease.leadership,
-            head,
+            self.continuity.applied,
             self.state,
             self.identity,
             self.signer,
             self.config.controller.replica,
-            lambda applied, commit, size: self._applied(applied, commit, size, journal.head.hash),
+            lambda applied, commit, size: self._applied(applied, commit, size, journal.head),
             self.telemetry,
             self.steady_clock.parent_ms,
         )
@@ -517,10 +544,3 @@ class Replica:
             finally:  # A replica that is stopped can be cancelled again meanwhile.
                 await cancel_and_wait(*tasks, lost, changed)
             _log.log(level, "leadership ended")
-
-    async def _known_head(self) -> Head:
-        """Returns the head of the log as far as this replica has read it."""
-        if self._journal is not None:
-            return self._journal.head
-        next_offset = self.state.next_offset
-        return Head(next_offset, await self.log.hash_before(next_offset), self.log_nonce)

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import Access, Password
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import OutcomeUnknown, SpaceExceeded
 from controller.eventlog.etcd_log import EtcdLog
@@ -22,9 +22,9 @@ POLL_S = 0.005
 
 
 @asynccontextmanager
-async def opened(*endpoints: str) -> AsyncIterator[EtcdLog]:
+async def opened(*endpoints: str, password: Password | None = None) -> AsyncIterator[EtcdLog]:
     """Opens the log below PREFIX at these endpoints."""
-    log = EtcdLog(Access(endpoints=endpoints), PREFIX)
+    log = EtcdLog(Access(endpoints=endpoints, password=password), PREFIX)
     try:
         await log.open(NONCE)
         yield log

@@ -33,4 +33,7 @@ class TestEtcdLog(StoredLogContract):
     @pytest.fixture
     def adapter(self, shared_etcd: EtcdProcess) -> NewLog:
         prefix = f"/contract/{uuid4()}"
-        return lambda: EtcdLog(Access(endpoints=[shared_etcd.endpoint]), prefix)
+        # Only a supervised etcd gives space back.
+        return lambda: EtcdLog(
+            Access([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data
+        )

@@ -15,7 +15,7 @@ import pytest
 from controller.eventlog.errors import Fenced, LogError
 from controller.eventlog.etcd import watch as watch_module
 from controller.eventlog.etcd.access import Access
-from controller.eventlog.etcd.client import Etcd, prefix_end
+from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.port import CommitAt
@@ -97,7 +97,10 @@ async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
         assert seen == await read_all(log)
 
 
-async def test_a_watch_behind_the_compaction_is_told_so(etcd: EtcdProcess) -> None:
+async def test_a_watch_behind_the_compaction_is_told_so(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch_module, "QUIET_S", PATIENCE_S)
     async with Etcd(Access(endpoints=[etcd.endpoint])) as raw:
         first = await raw.put(b"key", b"1")
         await raw.put(b"key", b"2")
@@ -137,51 +140,35 @@ async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_leader(
                 await (await standby).release()
 
 
-async def test_a_watch_resumes_without_loss_or_repeat_and_cuts_no_transaction(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
-    keys = prefix_end(b"many/")
-    async with (
-        Etcd(Access(endpoints=[etcd.endpoint])) as raw,
-        Etcd(Access(endpoints=[link.endpoint])) as far,
-    ):
-        start = (await raw.range(b"x")).header.revision + 1
-        seen: list[bytes] = []
-
-        async def watch() -> None:
-            async with aclosing(far.watch(b"many/", keys, start_revision=start)) as changes_from:
-                async for changes in changes_from:
-                    seen.extend(event.kv.value for event in changes)
-                    if len(seen) >= 200:
-                        return
-
-        watching = asyncio.create_task(watch())
+async def test_a_follower_resumes_without_loss_or_repeat(etcd: EtcdProcess, link: TcpProxy) -> None:
+    async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby:
+        lease, head = await log.campaign("a", PATIENCE_S), await log.head()
+        seen: list[CommitAt] = []
+        following = asyncio.create_task(follow_until(standby, 200, seen))
         for number in range(200):
-            await raw.put(b"many/%d" % (number % 7), b"%d" % number)
+            head = await log.append(lease.leadership, head, b"%d" % number)
             if number % 40 == 20:
                 link.reset_connections()
         async with asyncio.timeout(PATIENCE_S):
-            await watching
-    assert seen == [b"%d" % number for number in range(200)]
+            await following
+    assert seen == [(number, b"%d" % number) for number in range(200)]
 
 
-async def test_a_watch_leaves_a_member_that_hangs(
+async def test_a_follower_leaves_a_member_that_hangs(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "QUIET_S", 0.3)
-    monkeypatch.setattr(watch_module, "HUNG_S", 0.3)
-    async with (
-        Etcd(Access(endpoints=[etcd.endpoint])) as raw,
-        Etcd(Access(endpoints=[link.endpoint, etcd.endpoint])) as far,
-    ):
-        start = (await raw.range(b"x")).header.revision + 1
-        async with aclosing(far.watch(b"key", start_revision=start)) as watch:
-            await raw.put(b"key", b"before")
-            assert (await anext(watch))[0].kv.value == b"before"
-            link.stall()
-            await raw.put(b"key", b"after")
-            async with asyncio.timeout(PATIENCE_S):
-                assert (await anext(watch))[0].kv.value == b"after"
+    async with opened(etcd.endpoint) as log, opened(link.endpoint, etcd.endpoint) as standby:
+        lease = await log.campaign("a", PATIENCE_S)
+        seen: list[CommitAt] = []
+        following = asyncio.create_task(follow_until(standby, 2, seen))
+        head = await log.append(lease.leadership, await log.head(), b"before")
+        await until_seen(seen, 1)
+        link.stall()
+        await log.append(lease.leadership, head, b"after")
+        async with asyncio.timeout(PATIENCE_S):
+            await following
+    assert seen == [(0, b"before"), (1, b"after")]
 
 
 async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
@@ -204,6 +191,13 @@ async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
         with pytest.raises(Fenced):
             await log.append(lease.leadership, head, b"two")
         await other.append(successor.leadership, head, b"by the successor")
+
+
+async def test_the_lease_of_a_closed_log_expires(etcd: EtcdProcess) -> None:
+    async with opened(etcd.endpoint) as log:
+        await log.campaign("a", 2.0)
+    async with opened(etcd.endpoint) as successor, asyncio.timeout(PATIENCE_S):
+        await successor.campaign("b", TTL_S)
 
 
 async def test_a_dead_first_endpoint_is_passed_over(etcd: EtcdProcess) -> None:

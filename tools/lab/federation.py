@@ -249,6 +249,8 @@ class LocalFederation(LocalLayout):
             f"--initial-advertise-peer-urls=http://{peer}",
             f"--initial-cluster=local=http://{peer}",
             "--quota-backend-bytes=8589934592",
+            "--auto-compaction-mode=revision",
+            "--auto-compaction-retention=10000",
         ]
         return self._start(f"{domain}/etcd", command)
 

@@ -107,7 +107,17 @@ def start_process(
 
 
 def find_program(name: str) -> str:
-    """Path of an external program, from the project's tools or from PATH. Raises `FileNotFoundError`."""
+    """Path of an external program, from the project's tools or from PATH. Raises `FileNotFoundError`.
+
+    If `SOUVERIX_TEST_ETCD` names a release series, such as 3.7, no other etcd or etcdutl is accepted.
+    """
+    if name in ("etcd", "etcdutl") and (series := os.environ.get("SOUVERIX_TEST_ETCD")):
+        program = TOOLS / f"etcd-{series}" / name
+        if not program.exists():
+            raise FileNotFoundError(
+                f"{program} is missing; run `python3 tools/install.py etcd-{series}`"
+            )
+        return str(program)
     program = TOOLS / "bin" / name
     if program.exists():
         return str(program)

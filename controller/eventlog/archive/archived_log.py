@@ -29,7 +29,7 @@ from controller.eventlog.archive.segment import (
     SegmentContent,
     segment_of,
 )
-from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable, Trimmed
+from controller.eventlog.errors import HashUnknown, LogCorrupt, LogRefused, LogUnavailable, Trimmed
 from controller.eventlog.port import (
     CommitAt,
     Head,
@@ -64,17 +64,18 @@ class LogStorage:
     archive_bytes: int
     #: Size of the commits in them, uncompressed.
     archived_commit_bytes: int
-    store: Space
+    #: None if the store does not disclose its size to this user.
+    store: Space | None
     #: Disk space that the log may use. None: no limit.
     limit_bytes: int | None = None
 
     @property
     def used_share(self) -> float:
-        """How much of the limit is used; 0 without a limit."""
+        """How much of the limit is used; 0 without a limit. A store of unknown size is not counted."""
         if self.limit_bytes is None:
             return 0.0
-        used_bytes = self.archive_bytes + self.store.file_bytes - self.store.free_bytes
-        return used_bytes / self.limit_bytes
+        store_bytes = self.store.file_bytes - self.store.free_bytes if self.store else 0
+        return (self.archive_bytes + store_bytes) / self.limit_bytes
 
 
 async def gather(log: Log, first: int, end: float = math.inf) -> tuple[list[CommitAt], bool]:
@@ -161,13 +162,11 @@ class ArchivedLog:
 
     async def hash_before(self, offset: int) -> bytes:
         """Implements Log.hash_before. Raises `HashUnknown` if the commits around the offset were removed."""
-        if offset == self._start.next_offset:
-            return self._start.hash
-        if offset > self._start.next_offset:
-            try:
-                return await self.store.hash_before(offset)
-            except Trimmed:
-                self._start = await self.store.start()
+        # The store comes first: after a restore, it may hold other commits at offsets that were archived before.
+        try:
+            return await self.store.hash_before(offset)
+        except Trimmed:
+            self._start = await self.store.start()
         content = await self._content(offset)
         index = offset - content.segment.first
         if index >= len(content.hashes):
@@ -224,13 +223,17 @@ class ArchivedLog:
                     raise
                 return await self.storage()
             self._size_cache = len(segments), commit_bytes, size_bytes
+        try:
+            space = await self.store.space()
+        except LogRefused:
+            space = None
         usage = LogStorage(
             start=self.start,
             archived_to=self.archived_to,
             segments=len(segments),
             archive_bytes=self._size_cache[2] + self._temporary_bytes,
             archived_commit_bytes=commit_bytes,
-            store=await self.store.space(),
+            store=space,
             limit_bytes=self._limit_bytes,
         )
         self.last_storage, self._is_full = usage, usage.used_share >= 1

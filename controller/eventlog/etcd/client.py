@@ -111,17 +111,21 @@ class Etcd(Connection):
         )
 
     async def status(self) -> pb.StatusResponse:
-        """Return version, size, etcd leader and alarms of the member that answers. Raises EtcdUnavailable."""
+        """Return version, size, etcd leader and alarms of the member that answers.
+
+        Raises EtcdUnavailable, and AccessRefused if this version of etcd requires the root role.
+        """
         return await self.call(
             lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
         )
 
     def watch(
-        self, key: bytes, range_end: bytes = b"", *, start_revision: int = 0
+        self, key: bytes, range_end: bytes = b"", *, start_revision: int
     ) -> AsyncGenerator[Sequence[pb.Event], None]:
-        """Yield the changes of the range from `start_revision` on (0: from now), once and in order.
+        """Yield the changes of the range from `start_revision` on, once and in order.
 
-        The watch never ends; outages only cause a wait. Raises Compacted, AccessRefused, EtcdRefused.
+        Yields an empty batch after every few seconds of silence. Raises Compacted, and EtcdUnavailable when the watch
+        is interrupted.
         """
         return watch(self, key, range_end, start_revision)
 

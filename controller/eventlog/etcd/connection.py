@@ -26,6 +26,7 @@ from controller.eventlog.etcd.errors import (
     EtcdUnavailable,
     LossyVersion,
     NotProposed,
+    OtherCluster,
     OutcomeUnknown,
     TokenStale,
     translate,
@@ -123,6 +124,7 @@ class Connection:
         self._access = access
         self._addresses = access.addresses()
         self._next_address = 0
+        self._is_closed = False
         self._member: Member | None = None
         self._connecting = asyncio.Lock()
         self._logging_in = asyncio.Lock()
@@ -141,9 +143,7 @@ class Connection:
     @property
     def metadata(self) -> Metadata:
         """Metadata for each call: our token, and a flag that makes a member without an etcd leader refuse the call."""
-        if self._token is None:
-            return (("hasleader", "true"),)
-        return (("hasleader", "true"), ("token", self._token))
+        return _metadata(self._token)
 
     async def open(self) -> None:
         """Connect, log in, and check every member that can be reached.
@@ -154,11 +154,10 @@ class Connection:
         member = await self.member(deadline_s)
         others = [address for address in self._addresses if address != member.address]
         await asyncio.gather(*(self._check_in_background(address) for address in others))
-        if self._access.password is not None:
-            await self._log_in(None, deadline_s)
 
     async def close(self) -> None:
         """Close all channels. Calls still in flight are cancelled, so end their tasks first."""
+        self._is_closed = True
         if self._member is not None:
             await self._member.channel.close()
             self._member = None
@@ -205,6 +204,8 @@ class Connection:
 
         Raises EtcdUnavailable, which lists what each endpoint answered.
         """
+        if self._is_closed:  # Otherwise a lease that was not released would be renewed forever.
+            raise EtcdUnavailable("the connection to etcd is closed")
         if self._member is not None and _is_ready(self._member):
             return self._member
         try:
@@ -261,16 +262,23 @@ class Connection:
         await self._log_in(stale_token, deadline_s)
 
     async def _connect(self) -> Member:
-        """Try the endpoints in turn until one works. The caller limits the time."""
+        """Try the endpoints in turn until one works. The caller limits the time.
+
+        Raises OtherCluster if only another cluster answers, as after a restore with a new cluster token.
+        """
         backoff = RetryBackoff()
         while True:
+            other_cluster = None
             for _ in self._addresses:
                 member = self._open_channel(self._addresses[self._next_address])
                 # However this attempt ends, even by the caller's timeout, the next one uses another endpoint.
                 self._next_address = (self._next_address + 1) % len(self._addresses)
                 try:
-                    await self._check(member)
-                except (NotProposed, AnswerMissing) as error:
+                    self._token = await self._check(member)
+                except OtherCluster as error:
+                    other_cluster = error
+                    self._close_later(member)
+                except (NotProposed, AnswerMissing, TokenStale) as error:
                     self._failures[member.address] = str(error)
                     self._close_later(member)
                 except BaseException:
@@ -279,6 +287,8 @@ class Connection:
                 else:
                     self._failures.clear()
                     return member
+            if other_cluster is not None:
+                raise other_cluster
             await asyncio.sleep(backoff.next_s())
 
     def _open_channel(self, address: str) -> Member:
@@ -299,32 +309,41 @@ class Connection:
             auth=rpc.AuthStub(channel),
         )
 
-    async def _check(self, member: Member) -> None:
-        """Check that the member is alive, belongs to our cluster, and has a version that does not lose data."""
-        try:
-            status = await member.maintenance.Status(
-                pb.StatusRequest(), timeout=CONNECT_TIMEOUT_S, metadata=self.metadata
-            )
-        except AioRpcError as error:
-            failure = translate(error)
-            if isinstance(failure, TokenStale | AccessRefused):
-                return
-            raise failure from error
-        if not self._access.accept_lossy_versions:
-            refuse_lossy_version(status.version)
+    async def _check(self, member: Member) -> str | None:
+        """Check that the member is a live voter of our cluster, with a safe version. Return a new token, if any.
+
+        An earlier token is not reused: etcd blocks calls whose token names a Raft index that it has not reached, and a
+        snapshot restore resets that index.
+        """
+        # A login is slow by design, so a call without a token finds a dead member sooner.
+        status = await _status_if_permitted(member, None)
+        token = await self._authenticate(member)
+        if status is None and token is not None:
+            status = await _status_if_permitted(member, token)
+        if status is None:
+            cluster_id = await _cluster_id_of(member, token)
+        else:
+            cluster_id = status.header.cluster_id
+            # The lossy versions answer Status for every user.
+            if not self._access.accept_lossy_versions:
+                refuse_lossy_version(status.version)
+            if status.isLearner:
+                raise NotProposed("the member is a learner")
         if self._cluster_id is None:
-            self._cluster_id = status.header.cluster_id
-        if self._cluster_id != status.header.cluster_id:
-            raise EtcdRefused(
-                f"{member.address} belongs to etcd cluster {status.header.cluster_id:x}, "
-                f"not to {self._cluster_id:x}; correct the list of endpoints"
+            self._cluster_id = cluster_id
+        if self._cluster_id != cluster_id:
+            raise OtherCluster(
+                f"{member.address} belongs to etcd cluster {cluster_id:x}, not to {self._cluster_id:x}"
             )
+        return token
 
     async def _check_in_background(self, address: str) -> None:
         member = self._open_channel(address)
         try:
             await self._check(member)
-        except (NotProposed, AnswerMissing):
+        except OtherCluster as error:
+            raise EtcdRefused(f"{error}; correct the list of endpoints") from error
+        except (NotProposed, AnswerMissing, TokenStale):
             # The member is unreachable now. It is checked again before it is used.
             return
         finally:
@@ -337,27 +356,58 @@ class Connection:
         task.add_done_callback(self._closing_channels.discard)
 
     async def _log_in(self, stale_token: str | None, deadline_s: float) -> None:
-        password = self._access.password
         async with self._logging_in:
-            if password is None or self._token != stale_token:
-                return
-            request = pb.AuthenticateRequest(name=password.user, password=password.password)
-            while True:
+            while self._token == stale_token:
                 member = await self.member(deadline_s)
                 try:
-                    reply = await member.auth.Authenticate(request, timeout=TRY_TIMEOUT_S)
-                except AioRpcError as error:
-                    failure = translate(error)
-                    if not isinstance(failure, NotProposed | AnswerMissing):
-                        raise AccessRefused(
-                            f"etcd does not let user {password.user!r} in: {failure}"
-                        ) from error
+                    self._token = await self._authenticate(member)
+                    return
+                except (NotProposed, AnswerMissing) as error:
                     self.mark_unhealthy(member)
                     if time.monotonic() >= deadline_s:
-                        raise EtcdUnavailable(f"{member.address}: {failure}") from error
-                else:
-                    self._token = reply.token
-                    return
+                        raise EtcdUnavailable(f"{member.address}: {error}") from error
+
+    async def _authenticate(self, member: Member) -> str | None:
+        """Return a new token, or None without a password. Raises AccessRefused, NotProposed, AnswerMissing."""
+        if (password := self._access.password) is None:
+            return None
+        request = pb.AuthenticateRequest(name=password.user, password=password.password)
+        try:
+            reply: pb.AuthenticateResponse = await _answer(
+                member.auth.Authenticate(request, timeout=TRY_TIMEOUT_S)
+            )
+        except (EtcdRefused, TokenStale) as error:
+            raise AccessRefused(f"etcd does not let user {password.user!r} in: {error}") from error
+        return reply.token
+
+
+def _metadata(token: str | None) -> Metadata:
+    return (("hasleader", "true"),) if token is None else (("hasleader", "true"), ("token", token))
+
+
+async def _answer(call: Awaitable[T]) -> T:
+    try:
+        return await call
+    except AioRpcError as error:
+        raise translate(error) from error
+
+
+async def _status_if_permitted(member: Member, token: str | None) -> pb.StatusResponse | None:
+    """Depending on its version, etcd answers Status for anybody, for any user, or only for the root role."""
+    call: Awaitable[pb.StatusResponse] = member.maintenance.Status(
+        pb.StatusRequest(), timeout=CONNECT_TIMEOUT_S, metadata=_metadata(token)
+    )
+    with suppress(TokenStale, AccessRefused):
+        return await _answer(call)
+    return None
+
+
+async def _cluster_id_of(member: Member, token: str | None) -> int:
+    """Read the cluster ID with an empty transaction, which needs no permission and which a learner rejects."""
+    call: Awaitable[pb.TxnResponse] = member.kv.Txn(
+        pb.TxnRequest(), timeout=TRY_TIMEOUT_S, metadata=_metadata(token)
+    )
+    return (await _answer(call)).header.cluster_id
 
 
 def is_lossy_version(version: str) -> bool:

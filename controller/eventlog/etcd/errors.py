@@ -18,6 +18,10 @@ class EtcdUnavailable(EtcdError):
     """No member answered in time. Nothing was written; the caller may repeat the call."""
 
 
+class OtherCluster(EtcdUnavailable):
+    """An endpoint belongs to another cluster than the one that this client reached first."""
+
+
 class OutcomeUnknown(EtcdError):
     """A write was sent but not answered: it may have taken effect, or may still do so."""
 
@@ -68,6 +72,7 @@ class AnswerMissing(EtcdError):
 _DECLINED_EARLY = (
     "etcdserver: no leader",
     "etcdserver: too many requests",
+    "etcdserver: rpc not supported for learner",
     # A change of the members waits until all have been connected for five seconds.
     "etcdserver: unhealthy cluster",
 )

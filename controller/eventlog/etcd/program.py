@@ -30,8 +30,10 @@ def find_etcd(binary: str = "etcd", advice: str = _IN_SETTINGS) -> str:
     program = shutil.which(binary)
     if program is None:
         raise LogRefused(f"etcd not found as {binary!r}. {advice}")
-    if problem := _why_unsupported(program):
-        raise LogRefused(f"{problem}. {advice}")
+    try:
+        release_series(program)
+    except LogRefused as problem:
+        raise LogRefused(f"{problem}. {advice}") from problem
     return os.path.abspath(program)
 
 
@@ -44,7 +46,8 @@ def etcd_environment() -> dict[str, str]:
     }
 
 
-def _why_unsupported(program: str) -> str:
+def release_series(program: str) -> tuple[int, int]:
+    """Returns the major and minor version of a supported etcd. Blocks, and raises `LogRefused` for other programs."""
     try:
         output = subprocess.run(
             [program, "--version"],
@@ -57,11 +60,13 @@ def _why_unsupported(program: str) -> str:
             check=False,
         ).stdout
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"cannot run {program}: {error}"
+        raise LogRefused(f"cannot run {program}: {error}") from error
     found = re.search(r"^etcd Version: ((\d+)\.(\d+)\S*)", output, re.MULTILINE)
     if found is None:
-        return f"`{program} --version` printed no etcd version: {output.strip()[:200]!r}"
+        raise LogRefused(f"`{program} --version` printed no etcd version: {output.strip()[:200]!r}")
     version, major, minor = found.groups()
     if (int(major), int(minor)) < OLDEST_VERSION or is_lossy_version(version):
-        return f"{program} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
-    return ""
+        raise LogRefused(
+            f"{program} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
+        )
+    return int(major), int(minor)

@@ -100,7 +100,7 @@ class BackupMaker:
             incarnation=max(replica.incarnation, replica.state.own_incarnation()),
         )
         backup.create_time.FromDatetime(utc_now())
-        self._head = head = await self._log.head()
+        self._head = head = await replica.continuity.read_head()
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
         await replica.keys.fetch()  # A standby may not have the keys of the last commits yet.
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
@@ -114,7 +114,8 @@ class BackupMaker:
         backup.blobs, backup.payloads = len(self._digests), len(self._payloads)
         storage = replica.log_storage
         backup.estimated_bytes = (
-            (storage.archive_bytes + storage.store.file_bytes if storage is not None else 0)
+            (storage.archive_bytes if storage else 0)
+            + (storage.store.file_bytes if storage and storage.store else 0)
             + await asyncio.to_thread(sources.blobs.size_bytes)
             + sum(self._payloads.values())
         )

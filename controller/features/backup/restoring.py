@@ -123,8 +123,7 @@ async def restore(
                 )
         if existing_head == head:
             # Peers may hold events that were written after the backup. No sequence number must stand for two events.
-            file = IncarnationFile(identity.data_dir)
-            file.store(max(file.load(), backup.incarnation + 1))
+            IncarnationFile(identity.data_dir).advance(backup.incarnation + 1)
         _forget_other_log(identity.data_dir, head)
     return restored
 
@@ -144,7 +143,7 @@ def _forget_other_log(data_dir: Path, restored: Head) -> None:
     if witness is not None and witness.head.nonce != restored.nonce:
         # The other log has used sequence numbers of the stored incarnation.
         incarnation = IncarnationFile(data_dir)
-        incarnation.store(incarnation.load() + 1)
+        incarnation.advance(incarnation.load() + 1)
         file.remove()
 
 

@@ -122,10 +122,10 @@ class Gauges:
             yield catalogue.DISK_FREE, 0 if disk.refusal() else disk.free_bytes
         storage = self._replica.log_storage
         if storage is not None:
-            free_bytes = storage.store.free_bytes
+            if (store := storage.store) is not None:
+                yield catalogue.LOG_STORE_SIZE, store.file_bytes - store.free_bytes, "used"
+                yield catalogue.LOG_STORE_SIZE, store.free_bytes, "free"
             unarchived = self._replica.state.next_offset - storage.archived_to
-            yield catalogue.LOG_STORE_SIZE, storage.store.file_bytes - free_bytes, "used"
-            yield catalogue.LOG_STORE_SIZE, free_bytes, "free"
             yield catalogue.LOG_ARCHIVE_SIZE, storage.archive_bytes
             yield catalogue.LOG_UNARCHIVED, max(0, unarchived)
 

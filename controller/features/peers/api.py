@@ -114,7 +114,7 @@ class ControllerService(Part):
             if replica.lease_ttl_s is not None:
                 status.lease_ttl.FromSeconds(replica.lease_ttl_s)
         try:
-            head = await replica.log.head()
+            head = await replica.continuity.read_head()
             status.next_offset = head.next_offset
             status.head_hash = head.hash.hex()
             status.leader_address = await replica.log.current_leader() or ""
@@ -129,12 +129,14 @@ class ControllerService(Part):
                     archive_segments=storage.segments,
                     archive_bytes=storage.archive_bytes,
                     archived_commit_bytes=storage.archived_commit_bytes,
-                    store_bytes=storage.store.file_bytes,
-                    store_free_bytes=storage.store.free_bytes,
                     limit_gib=config.history.max_gib,
                     limit_used_share=storage.used_share,
                 )
             )
+            if storage.store is not None:
+                status.log_storage.store_bytes = storage.store.file_bytes
+                status.log_storage.store_free_bytes = storage.store.free_bytes
+                status.log_storage.store_quota_bytes = storage.store.quota_bytes or 0
         if config.parent is not None:
             strategy = strategy_of(replica)
             status.sync.CopyFrom(

@@ -21,7 +21,6 @@ from grpc_status import rpc_status
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.internal.v1 import event_pb2
-from tests.conftest import find_program
 from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import NONCE, read_all, use_up_quota
 from tests.process.policy_load import PolicyLoad, all_policies
@@ -125,18 +124,16 @@ class Cluster:
         return found
 
 
-@pytest.fixture(params=["etcd", "etcd-newest"])
+@pytest.fixture
 def cluster(
-    request: pytest.FixtureRequest,
     start_process: ProcessStarter,
     etcd_binary: Path,
     etcdctl_binary: Path,
     tmp_path: Path,
 ) -> Cluster:
-    binary = etcd_binary if request.param == "etcd" else find_program(request.param)
     quota = f"--quota-backend-bytes={QUOTA_BYTES}"
     members = [
-        EtcdProcess(start_process, binary, tmp_path / name, quota, name=name)
+        EtcdProcess(start_process, etcd_binary, tmp_path / name, quota, name=name)
         for name in ("m1", "m2", "m3")
     ]
     started = Cluster(members, etcdctl_binary)

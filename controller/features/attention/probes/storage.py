@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from controller.eventlog.disk import space_at
+from controller.eventlog.port import Space
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
@@ -28,7 +29,7 @@ DISK_FULL = AttentionKind(
 LOW_SHARE = 0.1
 AMPLE_BYTES = 1024**3
 
-#: Share of the log's disk limit from which on it is an item.
+#: Share of the log's disk limit, or of etcd's quota, from which on it is an item.
 LOG_NOTICE_SHARE = 0.8
 
 _STATUS = "souverixctl federation status"
@@ -49,11 +50,27 @@ class DiskSignal(NamedTuple):
 def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     """Measures the disk of the data directory, and the store of the log."""
     storage = context.replica.log_storage
-    log = (storage.store.refusal, storage.used_share) if storage is not None else ("", 0.0)
+    store = storage.store if storage else None
+    log = (store.refusal if store else "", storage.used_share if storage else 0.0)
+    if store is not None:
+        yield from check_quota(context.controller, context.domain, store, context.now_ms)
     with contextlib.suppress(OSError):
         space = space_at(context.replica.config.controller.data_dir)
         disk = DiskSignal(space.free_bytes, space.total_bytes, space.refusal(), *log)
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
+
+
+def check_quota(controller: str, domain: str, store: Space, now_ms: int) -> Iterator[Condition]:
+    """Yields a warning while etcd's database is close to a known quota, and still accepts writes."""
+    if store.refusal or store.quota_bytes is None:
+        return
+    if (share := store.file_bytes / store.quota_bytes) >= LOG_NOTICE_SHARE:
+        message = (
+            f"its etcd database has reached {10 * int(10 * share)} % of the quota, and will reject writes at 100 %: "
+            "check that auto-compaction is enabled and defragment every member, or raise the quota"
+        )
+        subject = f"controllers/{controller}/etcd"
+        yield Condition(DISK_FULL, domain, subject, Severity.HIGH, now_ms, message, _STATUS)
 
 
 def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> Iterator[Condition]:

@@ -205,8 +205,11 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
     store, used_size, archive = (
         format_size(count) for count in (storage.store_bytes, used_bytes, storage.archive_bytes)
     )
+    usage = f"{used_size} used of {store}" if storage.store_bytes else "size unknown"
+    if storage.store_quota_bytes:
+        usage += f" (quota {format_size(storage.store_quota_bytes)})"
     parts = [
-        f"store {used_size} used of {store} from commit {storage.start_offset}",
+        f"store {usage} from commit {storage.start_offset}",
         f"archive {archive} in {counted(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
     ]
     if storage.limit_gib:

@@ -53,6 +53,7 @@ async def test_beyond_the_budget_the_older_half_leaves_the_store(leader: Compact
     assert storage.start == leader.log.start
     assert storage.archived_to == leader.log.archived_to > leader.log.start
     assert storage.archived_commit_bytes > storage.archive_bytes > 0
+    assert storage.store is not None
     assert storage.store.file_bytes < before / 2
     assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
     commits = await leader.replica.read_commits(3, 1)

@@ -89,6 +89,7 @@ async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
         await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
         table = again.replica.state.table
         assert {key: [w.raw for w in held] for key, held in table.items()} == before
+        assert again.replica.continuity.applied == await again.log.head()
     finally:
         await again.stop()
 
@@ -182,6 +183,7 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
 ) -> None:
     await archived(leader, 150)
     used = await leader.log.storage()
+    assert used.store is not None
     used_bytes = used.archive_bytes + used.store.file_bytes - used.store.free_bytes
     tight = await restarted(leader, tmp_path, int(used_bytes / 0.9))
     try:

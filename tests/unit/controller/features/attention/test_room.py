@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.attention.probes.storage import DISK_FULL, DiskSignal, check_disk
+from controller.eventlog.port import Space
+from controller.features.attention.probes.storage import (
+    DISK_FULL,
+    DiskSignal,
+    check_disk,
+    check_quota,
+)
 from controller.fleet.attention.rules import Severity
 
 GIB = 1024**3
@@ -31,6 +37,21 @@ def test_disk_that_is_full_or_soon_will_be_is_told_of(
 @pytest.mark.parametrize("disk", [DiskSignal(2 * GIB, TOTAL), DiskSignal(GIB // 2, GIB)])
 def test_disk_with_room_is_not_told_of(disk: DiskSignal) -> None:
     assert not list(check_disk("zone-control", "zone", disk, 7))
+
+
+def test_etcd_quota_warning_counts_free_pages() -> None:
+    [found] = check_quota("zone-control", "zone", Space(7 * GIB, 6 * GIB, "", 8 * GIB), 7)
+    assert (found.kind, found.severity) == (DISK_FULL, Severity.HIGH)
+    assert "80 % of the quota" in found.message
+
+
+@pytest.mark.parametrize(
+    "store",
+    [Space(6 * GIB, 0, "", 8 * GIB), Space(7 * GIB, 0), Space(8 * GIB, 0, "full", 8 * GIB)],
+    ids=["enough space", "unknown quota", "already reported as full"],
+)
+def test_no_etcd_quota_warning(store: Space) -> None:
+    assert not list(check_quota("zone-control", "zone", store, 7))
 
 
 def test_store_of_the_log_speaks_for_itself() -> None:

@@ -1,0 +1,146 @@
+"""The log on an etcd cluster that someone else operates."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+from grpc import StatusCode, aio
+
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.archive.directory import ArchiveDirectory
+from controller.eventlog.errors import LogRefused
+from controller.eventlog.etcd import watch
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.client import Etcd
+from controller.eventlog.port import CommitAt
+from souverix.etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
+from tests.etcd_process import EtcdProcess
+from tests.process.etcd_logs import PATIENCE_S, PREFIX, TTL_S, follow_until, opened, read_all
+from tests.processes import ProcessStarter
+from tools.lab.waiting import until
+
+QUOTA_BYTES = 64 * 1024 * 1024
+
+
+@pytest.fixture
+def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> EtcdProcess:
+    quota = f"--quota-backend-bytes={QUOTA_BYTES}"
+    process = EtcdProcess(start_process, etcd_binary, tmp_path / "data", quota)
+    process.start()
+    return process
+
+
+async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
+    etcd: EtcdProcess, tmp_path: Path
+) -> None:
+    async with opened(etcd.endpoint) as log:
+        identity = log.identity
+    password = etcd.require_password(PREFIX)
+
+    async with opened(etcd.endpoint, password=password) as log:
+        assert log.identity == identity
+        lease = await log.campaign("a", PATIENCE_S)
+        head = await log.append(lease.leadership, await log.head(), b"one")
+        await log.trim(lease.leadership, await log.start(), head)
+        await log.reclaim()
+        await lease.release()
+        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
+        assert storage.store is None or storage.store.file_bytes > 0
+
+    with pytest.raises(LogRefused, match="give an etcd user and password"):
+        async with opened(etcd.endpoint):
+            pytest.fail("opened the log without a password")
+
+
+async def test_the_size_is_unknown_if_status_requires_the_root_role(
+    etcd: EtcdProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Reproduces the behaviour of etcd 3.5.30 on any version."""
+    async with opened(etcd.endpoint) as log:
+        identity = log.identity
+    password = etcd.require_password(PREFIX)
+
+    async def denied(*_: object, **__: object) -> None:
+        code, details = StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"
+        raise aio.AioRpcError(code, aio.Metadata(), aio.Metadata(), details)
+
+    monkeypatch.setattr(rpc, "MaintenanceStub", lambda _: SimpleNamespace(Status=denied))
+
+    async with opened(etcd.endpoint, password=password) as log:
+        assert log.identity == identity
+        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
+    assert storage.store is None
+
+
+async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> None:
+    async with opened(etcd.endpoint) as log, Etcd(Access([etcd.endpoint])) as other_user:
+        revision = (await other_user.put(b"other", b"old")).header.revision
+        await other_user.put(b"other", b"new")
+        lease = await log.campaign("a", PATIENCE_S)
+        head = await log.append(lease.leadership, await log.head(), b"one")
+
+        await log.trim(lease.leadership, await log.start(), head)
+        await log.reclaim()
+
+    assert etcd.ctl("get", "other", f"--rev={revision}").split() == ["other", "old"]
+
+
+async def test_the_quota_is_true_or_unknown(etcd: EtcdProcess) -> None:
+    async with opened(etcd.endpoint) as log:
+        quota_bytes = (await log.space()).quota_bytes
+    assert quota_bytes == QUOTA_BYTES or (quota_bytes is None and etcd.series < (3, 6))
+
+
+@pytest.mark.parametrize("with_password", [False, True])
+async def test_a_learner_among_the_endpoints_is_skipped(
+    etcd: EtcdProcess,
+    start_process: ProcessStarter,
+    etcd_binary: Path,
+    tmp_path: Path,
+    with_password: bool,
+) -> None:
+    learner = EtcdProcess(start_process, etcd_binary, tmp_path / "learner", name="learner")
+    etcd.ctl("member", "add", learner.name, "--learner", f"--peer-urls={learner.peer_url}")
+    learner.join([etcd, learner], "existing")
+    learner.start()
+    password = etcd.require_password(PREFIX) if with_password else None
+
+    async with opened(learner.endpoint, etcd.endpoint, password=password) as log:
+        lease = await log.campaign("a", TTL_S)
+        await log.append(lease.leadership, await log.head(), b"one")
+        assert await read_all(log) == [(0, b"one")]
+
+
+@pytest.mark.parametrize("loses_events", [False, True])
+async def test_a_quiet_follower_keeps_its_watch_and_misses_nothing(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch, loses_events: bool
+) -> None:
+    monkeypatch.setattr(watch, "QUIET_S", 0.05)
+    quiet_periods_by_watch: list[int] = []
+    seen: list[CommitAt] = []
+
+    async def observed(
+        client: Etcd, key: bytes, end: bytes, start_revision: int
+    ) -> AsyncIterator[Sequence[pb.Event]]:
+        quiet_periods_by_watch.append(0)
+        async with aclosing(watch.watch(client, key, end, start_revision)) as batches:
+            async for events in batches:
+                quiet_periods_by_watch[-1] += not events
+                yield () if loses_events else events
+
+    async with opened(etcd.endpoint) as log, asyncio.timeout(PATIENCE_S):
+        lease = await log.campaign("a", PATIENCE_S)
+        with patch.object(Etcd, "watch", observed):
+            following = asyncio.create_task(follow_until(log, 1, seen))
+            await until(lambda: sum(quiet_periods_by_watch) >= 5, "several quiet periods")
+            assert len(quiet_periods_by_watch) == 1
+            await log.append(lease.leadership, await log.head(), b"one")
+            await following
+    assert seen == [(0, b"one")]

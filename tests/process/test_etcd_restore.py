@@ -1,0 +1,156 @@
+"""An etcd snapshot is restored under running replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from controller.eventlog.errors import LogLost
+from controller.eventlog.etcd.access import Access, Password
+from controller.eventlog.etcd.client import Etcd
+from controller.eventlog.etcd_log import EtcdLog
+from tests.contract.restore import RestoreContract, Start, write
+from tests.etcd_process import EtcdProcess
+from tests.process.etcd_logs import PREFIX
+from tests.processes import ProcessStarter
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import eventually, until
+
+
+@pytest.fixture
+def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> EtcdProcess:
+    process = EtcdProcess(start_process, etcd_binary, tmp_path / "data")
+    process.start()
+    return process
+
+
+def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
+    etcd: EtcdProcess, tmp_path: Path
+) -> None:
+    root = "global"
+    plans = [
+        DomainPlan(root, kind="global", level="global", replicas=2),
+        DomainPlan("zone", root, log="sqlite"),
+    ]
+    with LocalFederation(
+        tmp_path / "federation", plans, etcd_addresses={root: [etcd.endpoint]}, lease_ttl_s=15
+    ) as federation:
+        federation.start_all()
+        federation.processes["zone/r1"].stop()  # No peer can reveal the restore.
+        etcd.save_snapshot("snapshot")
+        with federation.clients(root, federation.wait_for_leader(root)) as client:
+            client.create_policy(root, "lost", "v1")
+
+        etcd.restore_snapshot("snapshot")
+
+        @eventually
+        def _() -> None:
+            for replica in (1, 2):
+                status = federation.status(root, replica)
+                assert status is not None
+                assert status.recovery_mode
+
+        leader = federation.wait_for_leader(root)
+        with federation.clients(root, leader) as client:
+            client.create_policy(root, "after", "v1")
+        federation.processes[f"{root}/r{leader}"].stop()
+        federation.start_controller(root, leader)
+        federation.wait_for_authority(root, replica=leader)
+        with federation.clients(root, leader) as client:
+            assert client.policy_version(root, "after") == "v1"
+            assert client.policy(root, "lost") is None
+
+
+class EtcdStore:
+    def __init__(self, etcd: EtcdProcess) -> None:
+        self.etcd = etcd
+        self.password: Password | None = None
+        self.restore_flags: list[str] = []
+
+    def new_log(self) -> EtcdLog:
+        return EtcdLog(Access([self.etcd.endpoint], password=self.password), PREFIX)
+
+    async def save(self, name: str) -> None:
+        await asyncio.to_thread(self.etcd.save_snapshot, name)
+
+    async def restore(self, name: str) -> None:
+        await asyncio.to_thread(self.etcd.restore_snapshot, name, *self.restore_flags)
+
+
+class TestEtcdRestore(RestoreContract):
+    @pytest.fixture
+    def store(self, etcd: EtcdProcess) -> EtcdStore:
+        return EtcdStore(etcd)
+
+    @pytest.mark.parametrize(
+        "flags", ["--bump-revision=1000000 --mark-compacted", "--initial-cluster-token=new"]
+    )
+    async def test_restore_options_make_no_difference(
+        self, store: EtcdStore, start: Start, monkeypatch: pytest.MonkeyPatch, flags: str
+    ) -> None:
+        if "--bump-revision" in flags and store.etcd.series == (3, 4):
+            pytest.xfail("Debian's etcd 3.4 has no --bump-revision")
+        store.restore_flags = flags.split()
+        await self.test_leader_and_standby_reopen_a_shorter_log(store, start, monkeypatch)
+
+    async def test_a_user_with_a_password_logs_in_again(
+        self, store: EtcdStore, start: Start, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        store.password = await asyncio.to_thread(store.etcd.require_password, PREFIX)
+        await self.test_leader_and_standby_reopen_a_shorter_log(store, start, monkeypatch)
+
+    @pytest.mark.parametrize("elected", ["before the announcement", "after the announcement"])
+    async def test_a_leader_that_cannot_notice_the_restore_adopts_the_new_incarnation(
+        self, store: EtcdStore, start: Start, elected: str
+    ) -> None:
+        unaware = await start("r1")
+        await write("before", unaware)
+        await store.save("snapshot")  # The restore revives this leader's lease.
+        await unaware.stop_with_current_witness()
+        aware = await start("r2")
+        await write("lost", aware)
+        await aware.stop_with_current_witness()
+        await store.restore("snapshot")
+
+        if elected == "before the announcement":
+            unaware = await start("r1")
+            assert await write("unnoticed", unaware) == 1
+            await (await start("r2")).stop()
+            await until(lambda: unaware.replica.incarnation == 2, "the new incarnation")
+        else:
+            await (await start("r2")).stop()
+            unaware = await start("r1")
+
+        assert await write("after", unaware) == 2
+
+    async def test_a_standby_keeps_following_if_only_the_revision_goes_back(
+        self, store: EtcdStore, start: Start
+    ) -> None:
+        await self._extend(start, "before")
+        await store.save("snapshot")
+        async with Etcd(Access([store.etcd.endpoint])) as other_user:
+            for _ in range(50):
+                await other_user.put(b"other", b"")
+        replicas = [await start("r1"), await start("r2")]
+        await until(lambda: any(each.replica.is_leader for each in replicas), "a leader")
+
+        await store.restore("snapshot")
+
+        await write("after", *replicas)
+        for running in replicas:
+            await running.until_policies_are("before", "after")
+
+    async def test_a_root_stops_if_the_snapshot_is_older_than_its_log(
+        self, store: EtcdStore, start: Start
+    ) -> None:
+        await store.save("without-log")
+        root = await start("r1")
+        await write("lost", root)
+
+        await store.restore("without-log")
+
+        await until(root.task.done, "the replica's exit")
+        assert isinstance(root.task.exception(), LogLost)
