@@ -36,6 +36,12 @@ def exclusions(state: State, domain: str) -> dict[str, int]:
     }
 
 
+def lost_exclusion_count(state: State, domain: str) -> int:
+    """Returns how many retirements and revocations a domain's key has counted that the log does not contain."""
+    generations = (write.body().generation for write in state.siblings(published_key(domain)))
+    return max(0, max(generations, default=0) - sum(exclusions(state, domain).values()))
+
+
 def key_epoch(state: State, domain: str) -> int:
     """Returns the epoch that a domain's key must have. It increases when the key is replaced after a restore."""
     record = latest_record(state, key_holder_domain(state, domain))

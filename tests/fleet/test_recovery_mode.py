@@ -150,7 +150,7 @@ def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fl
     root.restore(backup)
     sibling.restart()
     fleet.advance(seconds=3)
-    root.confirm_membership()
+    assert "the log lacks 1 exclusion" in root.confirm_membership().err
     fleet.advance(seconds=3)
 
     assert members(root)["stolen"] == "TRUSTED", "only the region knows better"

@@ -11,6 +11,7 @@ from controller.features.domains.governance import draft_retirement
 from controller.features.peers.signing_keys import valid_positions
 from controller.fleet import recovery, set_back
 from controller.fleet.facts import ETAG_DIGITS
+from controller.fleet.secret_keys import lost_exclusion_count
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
@@ -101,6 +102,7 @@ class MembershipConfirmation(Part):
         preview = controller_pb2.ConfirmMembershipResponse(
             recovery_mode=self._replica.is_recovering,
             members=members,
+            lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=_etag_of(members),
         )
         record = set_back.latest_record(state, self._own_domain)

@@ -15,6 +15,7 @@ from souverix.cli.requests import fill
 from souverix.cli.results import Columns, columns_of, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2
 
@@ -52,6 +53,11 @@ def confirm_membership(session: Session, **given: Any) -> None:
     reply = dry_run(session, request)
     if session.output.is_table:
         _show_preview(session, reply)
+    if reply.lost_exclusion_count:
+        session.output.warn(
+            f"the log lacks {counted(reply.lost_exclusion_count, 'exclusion')} from after the backup, so a retired or "
+            "revoked controller may be listed as TRUSTED; let more children sync, or exclude it again"
+        )
     for controller in request.exclude:
         warn_of_secrets(session, controller)
     if not request.validate_only:
