@@ -184,6 +184,7 @@ def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fl
     confirm = "federation confirm-membership --reason reviewed"
     for user in (operator, zone_admin, "forged"):
         root.ctl(confirm, "--yes", user=user, code=ExitCode.DENIED)
+        root.ctl(confirm, "--dry-run", "--exclude=guessed", user=user, code=ExitCode.DENIED)
     assert "--yes" in root.ctl(confirm, code=2).err
     assert "none is excluded" in root.confirm_membership("--void-writes", code=2).err
     assert (
@@ -362,6 +363,24 @@ def test_a_region_catches_up_only_with_a_parent_that_is_not_recovering(fleet: Fl
     assert not is_recovering(region)
     assert audit_entries(root, "recovery.ended", "region")
     assert not root.attention("RECOVERY_MODE")
+
+
+def test_a_disconnected_region_without_autonomy_may_exclude_only_in_recovery_mode(
+    fleet: Fleet,
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    fleet.root.ctl("set authority region --autonomy none")
+    fleet.add_controller("zone", region)
+    fleet.partition(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "AUTONOMY_LACKING" in region.confirm_membership("--exclude=zone", code=REJECTED).err
+
+    region.restore(region.back_up())
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    region.confirm_membership("--exclude=zone")
+
+    assert not is_recovering(region)
+    assert members(region) == {"zone": "RETIRED"}
 
 
 def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> None:

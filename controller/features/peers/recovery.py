@@ -13,7 +13,7 @@ from controller.fleet import recovery, set_back
 from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.secret_keys import lost_exclusion_count
 from controller.fleet.twin.fields import check_id, check_text
-from controller.replica.node_rules import check_etag
+from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
@@ -65,9 +65,9 @@ class MembershipConfirmation(Part):
     ) -> controller_pb2.ConfirmMembershipResponse:
         """Applies an administrator's decisions about the subtree and ends recovery mode, all in one commit.
 
-        The write needs neither the master-of-record nor autonomy, because it exists for a controller that cannot ask
+        The write is never forwarded, and needs no autonomy in recovery mode: it exists for a controller that cannot ask
         its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
-        changed, and `WrongState` if writes are to be voided although no restore was detected.
+        changed, `AutonomyLacking`, and `WrongState` if writes are to be voided although no restore was detected.
         """
         _check_request(request)
         replica, domain = self._replica, self._own_domain
@@ -84,6 +84,8 @@ class MembershipConfirmation(Part):
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag or preview.etag, _etag_of(self._members()), "the membership")
+            if excluded and not replica.is_recovering:
+                check_autonomy(context, OPERATE)
             for each in excluded:
                 draft_retirement(context, each.domain, reason)
             for seal in seals:
