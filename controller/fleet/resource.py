@@ -42,8 +42,8 @@ class ResourceKind(Generic[M]):
     collection: str
     #: The aspect that holds its value: the `spec`, or a record with more fields of the resource.
     aspect: Aspect
-    #: An aspect that a controller adds, such as a verdict. Watches show its changes. The etag does not depend on it.
-    verdict_aspect: Aspect | None = None
+    #: Aspects that controllers add, such as a verdict. Watches show their changes. The etag does not depend on them.
+    status_aspects: tuple[Aspect, ...] = ()
     #: False: the resource has no existence of its own, and is there once it was written.
     deletable: bool = True
 
@@ -81,7 +81,7 @@ class ResourceKind(Generic[M]):
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the keys that hold a resource."""
-        return [Key(domain, subject, each) for each in (*self.aspects, self.verdict_aspect) if each]
+        return [Key(domain, subject, each) for each in (*self.aspects, *self.status_aspects)]
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:
         """Tells whether a resource exists here."""

@@ -28,6 +28,7 @@ from controller.config.named_files import KEY_DIRECTORY, NamedFile
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.install.log_options import LogOptions, log_options
+from controller.pki.domain_keys import new_seed, seed_entry_of
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
@@ -258,7 +259,8 @@ class Installation:
         with as_service():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
-            store.begin(signer, {AUTHORITY: authority_pem(authority)})
+            seed_entry = seed_entry_of(controller_id_of(self.domain))
+            store.begin(signer, {AUTHORITY: authority_pem(authority), seed_entry: new_seed()})
             self.write_certificate(store, authority, controller_id_of(self.domain))
             store.write_roots(roots)
 

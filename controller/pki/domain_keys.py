@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import secrets
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -17,11 +18,17 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controller.config.sections import ControllerSection
-from controller.fleet.secret_keys import exclusions, key_epoch, replaced_key_names, wrapped_key
+from controller.fleet.secret_keys import (
+    exclusions,
+    key_epoch,
+    key_names,
+    replaced_key_names,
+    wrapped_key,
+)
 from controller.pki.key_store import KeyStore
 from federation.state.state import State
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
-from souverix.trust.secret_values import key_id_of, suite
+from souverix.trust.secret_values import domain_of, key_id_of, suite
 from souverix.v1.secret_pb2 import SecretKey
 
 _SEED = "secret-seed/"
@@ -40,12 +47,17 @@ class DomainKeys:
     def seed_entry(self) -> str:
         """The entry of the shared keys from which new keys are derived. It is another one after a revocation."""
         controller = self._identity.id
-        return f"{_SEED}{controller}/{self._state.validity.bounds.sealed_incarnation(controller)}"
+        return seed_entry_of(controller, self._state.validity.bounds.sealed_incarnation(controller))
 
     @property
     def seeds(self) -> list[bytes]:
         """The present seed and the earlier ones."""
         return [seed for name, seed in self._store.shared.entries.items() if name.startswith(_SEED)]
+
+    @property
+    def is_seed_outdated(self) -> bool:
+        """Whether all seeds date from before the controller was last revoked or moved."""
+        return bool(self.seeds) and self._store.get(self.seed_entry) is None
 
     def public(self, domain: str) -> SecretKey:
         """Returns the key that a domain must have now, not yet confirmed. The `seed_entry` must exist.
@@ -78,6 +90,15 @@ class DomainKeys:
             (key for key in self._candidates(name) if key_id_of(key.public_key()) == key_id), None
         )
 
+    def is_lost(self, name: str) -> bool:
+        """Returns whether a key was published for one of this controller's domains, and its seed is gone."""
+        domain = domain_of(name)
+        return (
+            domain in self._state.authority.domains_represented_by(self._identity.id)
+            and name in key_names(self._state, domain)
+            and self.private(name) is None
+        )
+
     def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
         for seed in self.seeds:
             yield _derived(seed, _DOMAIN_KEY + name.rpartition("/")[0])
@@ -86,6 +107,16 @@ class DomainKeys:
                 with suppress(InvalidTag, ValueError):  # It is for another seed.
                     raw = suite().decrypt(write.body().ciphertext, own, _WRAP_INFO + name.encode())
                     yield X25519PrivateKey.from_private_bytes(raw)
+
+
+def seed_entry_of(controller: str, sealed_incarnation: int = 0) -> str:
+    """Returns the name of a controller's seed in the shared keys. `sealed_incarnation` is 0 until it is revoked."""
+    return f"{_SEED}{controller}/{sealed_incarnation}"
+
+
+def new_seed() -> bytes:
+    """Returns a random seed."""
+    return secrets.token_hex(32).encode()
 
 
 def wrapped(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from controller.config.sections import ControllerSection
@@ -56,8 +56,7 @@ class KeySharing:
         incarnation: Callable[[], int],
     ) -> None:
         self.store = signer.store
-        #: Set whenever this replica has stored other keys.
-        self.changed = asyncio.Event()
+        self._listeners: list[Callable[[], None]] = []
         self._log = log
         self._signer = signer
         self._state = state
@@ -72,6 +71,15 @@ class KeySharing:
     def signing_blocked(self) -> str:
         """Why this controller may not sign now; empty when it may."""
         return blocked_reason(self._state, self._origin(), self._domain, self._signer.key_id)
+
+    @contextmanager
+    def listen(self, listener: Callable[[], None]) -> Iterator[None]:
+        """Calls `listener` whenever this replica has stored new keys, until the block ends."""
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
 
     def follow(self) -> None:
         """Switches to the signing key that is in force according to the log, if this replica has it."""
@@ -158,4 +166,5 @@ class KeySharing:
 
     async def _keep(self, shared: SharedKeys) -> None:
         await run_uninterrupted(asyncio.to_thread(self.store.replace, shared))
-        self.changed.set()
+        for listener in self._listeners:
+            listener()

@@ -61,6 +61,10 @@ class KeptPayloads(DeltaPayloads):
         self.additions.add([await on_disk(self._record_now, CONTENT_KIND_DELETED, digest)])
         await self.additions.copied()
 
+    async def is_deleted(self, digest: str) -> bool:
+        """Returns whether a user has deleted a payload since its last upload."""
+        return (await on_disk(self._last, digest)).kind == CONTENT_KIND_DELETED
+
     async def copy(self, item: Item, source: Source) -> None:
         """Repeats an upload or a deletion of another replica, unless a later one is known."""
         async with self._copying:

@@ -347,6 +347,12 @@ def with_context(raw: bytes, origin: Origin, context: Context, resolves: Context
     return event.SerializeToString()
 
 
+def with_audit_stamp(write: Write, audit_stamp: int) -> Write:
+    """Returns a draft that names its audit entry. Protobuf merges concatenated messages, so nothing is parsed."""
+    suffix = event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
+    return write._replace(raw=write.raw + suffix)
+
+
 def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> None:
     for dot in context:
         if dot.origin == origin:

@@ -10,7 +10,7 @@ the commit. If the append fails, it drops the proposal with its overlay.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from federation.errors import InvalidWrite, WrongState
@@ -24,6 +24,7 @@ from federation.events.codec import (
     as_write,
     encode_event,
     stream_from_message,
+    with_audit_stamp,
     with_context,
 )
 from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
@@ -54,6 +55,9 @@ CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core
 EVENT_OVERHEAD_BYTES = 8
 RUN_OVERHEAD_BYTES = 384
 
+#: Size of `Event.audit_stamp`, which is added when the commit is built.
+AUDIT_STAMP_BYTES = 9
+
 
 class Built(NamedTuple):
     """A finished proposal: the bytes for the log, the message, and the decoded runs for `State.apply`."""
@@ -82,6 +86,9 @@ class _Draft(NamedTuple):
     before: Siblings | None
     #: True for the first draft of a request with an id. Repeats of the request are recognised by it.
     is_first: bool
+    #: Where the request began whose audit entry, if any, covers this draft. None for reports, which are not audited,
+    #: and for events that are appended again, which already name their entry.
+    request: Mark | None = None
 
 
 class _Received(NamedTuple):
@@ -272,7 +279,10 @@ class Proposal:
                 request_digest,
             )
         )
-        self._put(_Draft(stream, write, key, self._overlay.get(key), self._is_first(write)))
+        request = self.request_mark if report is None else None
+        self._put(
+            _Draft(stream, write, key, self._overlay.get(key), self._is_first(write), request)
+        )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         if stream.lane is Lane.CONTROL:
             self._note_control(domain, aspect, body)
@@ -289,6 +299,8 @@ class Proposal:
         if draft.is_first:
             self._requests[(write.principal, write.request_id)] = write.request_digest
         self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
+        if draft.request is not None:
+            self.size += AUDIT_STAMP_BYTES
         if stream not in self._next:
             self.size += RUN_OVERHEAD_BYTES
         self._next[stream] = write.sequence + 1
@@ -404,7 +416,7 @@ class Proposal:
 
     def revert(self, mark: Mark) -> None:
         """Drops everything drafted and received since the mark."""
-        for stream, write, key, before, is_first in reversed(self._drafts[mark.drafts :]):
+        for stream, write, key, before, is_first, _ in reversed(self._drafts[mark.drafts :]):
             self._next[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
                 self._terms.pop(key.domain, None)
@@ -484,11 +496,23 @@ class Proposal:
 
     # The commit.
 
+    def _with_audit_stamps(self) -> Iterator[tuple[StreamId, Write]]:
+        """Yields the drafts. Those of an audited request name its last entry, preferably one in their own domain."""
+        entries: dict[Mark | None, dict[str, int]] = {}
+        for draft in self._drafts:
+            if draft.stream.lane is Lane.AUDIT and draft.request is not None:
+                entries.setdefault(draft.request, {})[draft.stream.domain] = draft.write.stamp
+        for draft in self._drafts:
+            stream, write = draft.stream, draft.write
+            if stream.lane is not Lane.AUDIT and (stamps := entries.get(draft.request)):
+                write = with_audit_stamp(write, stamps.get(stream.domain) or max(stamps.values()))
+            yield stream, write
+
     def build(self, commit_id: bytes, replica: str, fencing_token: int) -> Built:
         """Signs the drafts and builds the commit for `state.next_offset`."""
         by_stream: dict[StreamId, list[Write]] = {}
-        for draft in self._drafts:
-            by_stream.setdefault(draft.stream, []).append(draft.write)
+        for stream, write in self._with_audit_stamps():
+            by_stream.setdefault(stream, []).append(write)
         prepared = dict(self._prepared)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):

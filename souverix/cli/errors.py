@@ -39,6 +39,12 @@ class NotIntact(ClientError):
     exit_code = ExitCode.NOT_INTACT
 
 
+class Incomplete(ClientError):
+    """The audit log shows no sign of tampering, but a restore has lost some of its entries."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
 class NotFound(ClientError):
     """The controller has answered, and knows nothing of that name."""
 

@@ -30,4 +30,5 @@ class ExitCode(IntEnum):
     TIMEOUT = 7, "not finished in time; a write may still have been carried out"
     NOT_INTACT = 8, "verification found an error"
     DIFFERENT = 9, "the fleet differs from the files"
+    INCOMPLETE = 10, "audit entries were lost in a restore"
     INTERRUPTED = 130, "interrupted"

@@ -23,6 +23,7 @@ MODULES = {
     "command/commands": "fleet.commands",
     "compliance": "compliance",
     "conflict/conflicts": "federation.conflicts",
+    "content": "fleet.artifacts",
     "controller/controllers": "federation.controllers",
     "desired-state": "fleet.node_writes",
     "domain/domains": "federation.domains",

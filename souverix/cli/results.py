@@ -30,7 +30,7 @@ _STYLES = {
     "blue": {"EDGE_CACHED"},
     "yellow": {
         "DELAYED", "AUTONOMOUS", "RETURNING", "REPLAYING", "CATCHING_UP", "HANDSHAKE",
-        "ADMITTED", "RECONCILING", "VIOLATING",
+        "ADMITTED", "RECONCILING", "VIOLATING", "incomplete",
         "DRIFTING", "MEDIUM", "UPDATING", "DEGRADED", "PENDING", "DISPATCHED", "OBSERVED", "PROVISIONING", "ENROLLED",
     },
     "red": {

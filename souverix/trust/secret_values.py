@@ -85,6 +85,11 @@ def key_name_of(text: str) -> str:
     return found[1] if found else ""
 
 
+def key_names_in(data: bytes) -> set[str]:
+    """Returns the key names of the domain secrets in a serialized message, which is cheaper than parsing it."""
+    return set(_KEY_NAME.findall(data.decode("latin-1")))
+
+
 def domain_of(key_name: str) -> str:
     """The domain of a key."""
     return key_name.partition("/")[0]

@@ -144,7 +144,7 @@ def test_scheduled_backups_are_test_restored_and_failures_need_attention(tmp_pat
     )
 
     def only_verified_backup(other_than: Path | None = None) -> Path:
-        backups = list(directory.glob("*.tar.age"))
+        backups = list(directory.glob("*Z.tar.age"))
         assert len(backups) == 1
         assert backups[0] != other_than
         return backups[0]

@@ -27,7 +27,8 @@ from controller.rpc.watching import (
     settled_offset,
 )
 from federation.events.clock import wall_ms_of
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.audit_gaps import AuditGapFinder
 from souverix.v1 import audit_pb2, stream_pb2
 
 #: Maximum number of entries examined for one page. If a filter matches few entries, the page ends early,
@@ -182,8 +183,10 @@ class AuditService(Part):
         def is_wanted(stream: StreamId) -> bool:
             return (request.all_lanes or stream.lane is Lane.AUDIT) and (covers(stream.domain))
 
-        replica = self._replica
-        verification = Verification(replica.state, replica.signer, replica.verifier, is_wanted)
+        replica, state, config = self._replica, self._state, self._replica.config.controller
+        origins = [Origin(config.id, replica.incarnation), *(each.origin for each in state.streams)]
+        gap_finder = AuditGapFinder(state, config.domain, origins)
+        verification = Verification(state, replica.signer, replica.verifier, is_wanted, gap_finder)
         yield _progress(verification)
         async for _ in self._read(verification):
             yield _progress(verification)
@@ -192,7 +195,6 @@ class AuditService(Part):
             yield audit_pb2.VerifyAuditResponse(stream=verdict)
         if verification.log_fault:
             # The hash chain of the log itself covers all streams.
-            config = replica.config.controller
             log = stream_pb2.StreamId(
                 domain=config.domain, controller=config.id, incarnation=replica.incarnation
             )
@@ -205,7 +207,8 @@ class AuditService(Part):
             summary=audit_pb2.VerifySummary(
                 streams=len(verdicts),
                 events=sum(v.events for v in verdicts),
-                faulty_streams=sum(not v.intact for v in verdicts) + bool(verification.log_fault),
+                faulty_streams=sum(bool(v.fault) for v in verdicts) + bool(verification.log_fault),
+                incomplete_streams=sum(v.HasField("gap") for v in verdicts),
                 head_hash=(verification.log_hash or b"").hex(),
             )
         )

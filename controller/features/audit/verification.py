@@ -2,8 +2,8 @@
 
 It trusts only the keys.
 
-It keeps one small record per stream, however long the log is. Verification continues after a fault, and
-reports the first fault of each stream.
+It keeps one small record per stream, and the timestamps of the audit entries of restored controllers. Verification
+continues after a fault, and reports the first fault of each stream.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from federation.errors import InvalidWrite
 from federation.events.chain import REMOVED, chain_start, matches_seal, seal_message
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
+from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -52,6 +53,7 @@ class Verification:
         signer: SigningKeys,
         verifier: Ed25519Verifier,
         is_wanted: Callable[[StreamId], bool],
+        gap_finder: AuditGapFinder,
     ) -> None:
         self.end = state.next_offset
         self.next_offset = 0
@@ -62,6 +64,7 @@ class Verification:
         self._signer = signer
         self._verifier = verifier
         self._is_wanted = is_wanted
+        self._gap_finder = gap_finder
         self._checks = {
             stream: _Check(stream_state.received, stream_state.chain_hash, chain_start(stream))
             for stream, stream_state in state.streams.items()
@@ -102,17 +105,21 @@ class Verification:
             except InvalidWrite as error:
                 self.record_fault(f"commit {offset} holds a run of no stream: {error}")
                 continue
+            self._gap_finder.add(stream, run)
             check = self._checks.get(stream)
             if check is not None:
                 self._check_run(stream, check, run, offset)
-                yield
             elif self._is_wanted(stream):
                 self.record_fault(
                     f"commit {offset} holds a run of {_format_stream(stream)}, which was never taken in"
                 )
+            yield
 
     def verdicts(self) -> list[audit_pb2.StreamVerdict]:
         """Returns the verdicts on all streams, in order."""
+        gaps = self._gap_finder.gaps()
+        for stream in filter(self._is_wanted, gaps):
+            self._checks.setdefault(stream, _Check(0, b"", b""))  # All of its entries may be lost.
         results = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
@@ -129,7 +136,8 @@ class Verification:
                     events=check.events,
                     removed_events=check.removed_events,
                     seals=check.seals,
-                    intact=not check.fault,
+                    intact=not check.fault and stream not in gaps,
+                    gap=gaps.get(stream),
                     fault=check.fault,
                 )
             )

@@ -50,7 +50,7 @@ _PLACES = {
 class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     """The rollouts of one replica."""
 
-    kind = ResourceKind(rollout_pb2.Rollout, "rollouts", ROLLOUT, ROLLOUT_RUN)
+    kind = ResourceKind(rollout_pb2.Rollout, "rollouts", ROLLOUT, (ROLLOUT_RUN,))
     with_defaults = staticmethod(with_target_mode)
 
     def check(self, spec: rollout_pb2.RolloutSpec) -> None:

@@ -28,6 +28,7 @@ from controller.features.rollouts.progress import (
 from controller.features.rollouts.progress import State as ProgressState
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import exists
+from controller.fleet.rollout.contents import why_payload_lost
 from controller.fleet.rollout.demands import (
     Declaration,
     declaration_of,
@@ -35,6 +36,7 @@ from controller.fleet.rollout.demands import (
     missing_approval,
 )
 from controller.fleet.rollout.edits import why_waiting
+from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
 from federation.events.identifiers import Key, Origin
 from federation.state.names import lost_in
@@ -144,13 +146,23 @@ def _is_unseen(state: State, run: Run) -> bool:
 
 
 def _obstacle(state: State, run: Run, rollout: Declaration) -> str:
-    """Returns why nodes wait for a new revision, or those of a domain that demands approval for that; or nothing."""
+    """Returns why nodes wait for an approval, a lost payload or a new revision; empty if they do not."""
+
+    def defers_nodes(domain: str) -> bool:
+        reported = run.key_in(domain).read(state)
+        return reported is not None and any(wave.deferred for wave in reported.waves)
+
     for domain in (
         () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
     ):
-        reported = run.key_in(domain).read(state)
-        if reported is not None and any(wave.deferred for wave in reported.waves):
+        if defers_nodes(domain):
             return missing_approval(state, rollout, domain)
+    if defers_nodes(run.owner):
+        index, below = ReleaseIndex(state), state.authority.subtree_of(run.owner)[1:]
+        with_artifacts = (each for each in below if any(state.subjects_of(each, "artifacts")))
+        for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
+            if lost := why_payload_lost(state, index, domain, rollout.spec):
+                return lost
     return why_waiting(state, rollout)
 
 

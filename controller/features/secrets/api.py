@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from google.protobuf.struct_pb2 import Struct
+from functools import cache
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
 from controller.fleet.command.targets import delivering_controller
-from controller.fleet.facts import exists, resource_name
+from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.secret_keys import key_holder_domain, present_key
-from controller.fleet.supply.admitted_content import parts_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
+from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from federation.errors import OutOfReach
-from federation.events.aspects import POLICY, ROLLOUT
-from federation.state.state import State
-from souverix.trust.documents import document_of
-from souverix.trust.secret_values import domain_of, id_of, key_name_of, secrets_in
+from souverix.trust.secret_values import domain_of
 from souverix.v1 import secret_pb2
 
 
@@ -34,6 +29,7 @@ class SecretService(Part):
     def __init__(self, replica: Replica, reconciler: SecretKeyReconciler) -> None:
         super().__init__(replica)
         self._reconciler = reconciler
+        self._keys = DomainKeys(replica.keys.store, replica.state, replica.config.controller)
 
     async def request_secret_key(
         self, request: secret_pb2.RequestSecretKeyRequest, caller: Caller
@@ -69,9 +65,10 @@ class SecretService(Part):
             f"{secret.resource} {secret.field} {secret.id}": secret
             for domain in Scope(self._replica, request).domains()
             if self._replica.authorizer.allows(Role.VIEWER, caller, domain)
-            for secret in _declared_in(self._state, domain)
+            for secret in secrets_in_domain(self._state, domain)
         }
         readable = self._domains_readable_by(request.readable_by) if request.readable_by else None
+        is_lost = cache(self._keys.is_lost)
 
         def shown(item: str) -> secret_pb2.Secret | None:
             secret = found[item]
@@ -80,6 +77,7 @@ class SecretService(Part):
                 return None
             present = present_key(self._state, domain)
             secret.key_replaced = present is None or present.name != secret.key
+            secret.key_lost = is_lost(secret.key)
             return secret
 
         return listed(request, sorted(found), shown)
@@ -93,31 +91,3 @@ class SecretService(Part):
             if (controller := tree.records[served].controller)
             for domain in (*(tree.path_of(served) or ()), *tree.domains_represented_by(controller))
         }
-
-
-def _declared_in(state: State, domain: str) -> Iterator[secret_pb2.Secret]:
-    for subject in (*state.subjects_of(domain, "policies"), *state.subjects_of(domain, "rollouts")):
-        for component, document in _documents(state, domain, subject):
-            for names, text in secrets_in(document_of(document)):
-                if key := key_name_of(text):
-                    yield secret_pb2.Secret(
-                        resource=resource_name(domain, subject),
-                        domain=domain,
-                        field=f"{component}:{'.'.join(names)}".removeprefix(":"),
-                        id=id_of(text),
-                        key=key,
-                    )
-
-
-def _documents(state: State, domain: str, subject: str) -> Iterator[tuple[str, Struct]]:
-    """Yields the configurations of a policy or a rollout, each after the name of its component."""
-    if not exists(state, domain, subject):
-        return
-    rollout = ROLLOUT.read(state, domain, subject)
-    if spec := rollout.target if rollout else POLICY.read(state, domain, subject):
-        yield "", spec.configuration
-        yield from ((name, each.configuration) for name, each in spec.components.items())
-    if rollout:
-        yield from (
-            (name, each.document) for name, each in parts_of(rollout.action.apply_config, "")
-        )

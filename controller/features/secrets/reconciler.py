@@ -1,16 +1,15 @@
 """Publishes the keys of this controller's domains, and wraps them for the controllers below.
 
-Nothing is written until a client asks for a key, here or at a controller above.
+Nothing is written until a client asks for a key, here or at a controller above, or until the seed must be replaced.
 """
 
 from __future__ import annotations
 
-import secrets
 from functools import partial
 from typing import Any
 
 from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
-from controller.pki.domain_keys import DomainKeys, wrapped
+from controller.pki.domain_keys import DomainKeys, new_seed, wrapped
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
@@ -60,7 +59,8 @@ class SecretKeyReconciler(Reconciler[str]):
         published = (
             self.state.siblings(published_key(d)) for d in tree.path_of(self._domain) or ()
         )
-        if self._is_requested or self._keys.seeds or any(published):
+        # A revoked or moved controller replaces its seed at once, so that the next backup has it.
+        if self._is_requested or self._keys.is_seed_outdated or any(published):
             self.queue.add_all(tree.subtree_of(domain))
 
     async def reconcile(self, key: str) -> Outcome:
@@ -79,7 +79,7 @@ class SecretKeyReconciler(Reconciler[str]):
     async def _publish(self, domain: str) -> Outcome:
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
-            await replica.keys.share(replica.journal(), {entry: secrets.token_hex(32).encode()})
+            await replica.keys.share(replica.journal(), {entry: new_seed()})
         new, old = self._keys.public(domain), present_key(self.state, domain) or SecretKey()
         if replica.credentials is not None:
             message = domain_key_message(new)

@@ -9,6 +9,7 @@ from controller.features.supply.artifacts import (
     SupplyPolicyMethods,
 )
 from controller.features.supply.content_owners import ContentOwners
+from controller.features.supply.content_tracker import ContentTracker
 from controller.features.supply.image_chain import ImageChains
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.sboms.api import SbomQueries
@@ -25,6 +26,8 @@ def install(host: Host) -> None:
     images = ImageChains(replica, host.payloads, host.payload_rights)
     verifier = ArtifactVerifier(replica, blobs, images)
     host.run_on_leader(verifier)
+    tracker = ContentTracker(replica, host.payloads, host.payload_rights, blobs)
+    host.run_on_leader(tracker)
     path = host.config.controller.data_dir / "sboms.sqlite"
     sboms = LiveSboms(replica, blobs, host.links.sboms, path)
     host.run_always(sboms)
@@ -35,6 +38,9 @@ def install(host: Host) -> None:
         SbomQueries(replica, sboms),
         SupplyPolicyMethods(replica),
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
-        DocumentUploads(replica, blobs),
+        DocumentUploads(replica, blobs, tracker.recheck),
     )
-    host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights, blobs))
+    host.serve(
+        payload_pb2,
+        PayloadMethods(replica, host.payloads, host.payload_rights, blobs, tracker.recheck),
+    )

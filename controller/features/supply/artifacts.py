@@ -28,6 +28,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_rights import digests_in
+from controller.fleet.supply.missing_content import missing_content
 from controller.fleet.supply.release_index import Claim, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
@@ -40,7 +41,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
-from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, SUPPLY_POLICY
+from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, SUPPLY_POLICY
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, read_envelope
@@ -63,7 +64,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     """The artifacts of one replica. Each write is followed by a verdict."""
 
     kind = ResourceKind(
-        artifact_pb2.Artifact, "artifacts", ARTIFACT, verdict_aspect=ARTIFACT_VERDICT
+        artifact_pb2.Artifact, "artifacts", ARTIFACT, (ARTIFACT_VERDICT, ARTIFACT_CONTENT)
     )
     check = staticmethod(check_artifact_spec)
 
@@ -75,10 +76,11 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         self._indexed: tuple[Facts, int] | None = None
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
-        """Adds the verdict, and why the artifact is held back."""
+        """Adds the verdict, the missing content, and why the artifact is held back."""
         domain, spec = resource.domain, resource.spec
         claim = Claim(domain, spec.component, spec.version, spec.digest)
         resource.held_back = self._index_of(facts).why_held_back(claim)
+        resource.missing_content.extend(missing_content(facts, domain, subject))
         verdict = recorded_verdict(facts, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)
@@ -200,11 +202,14 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 
 
 class DocumentUploads(Part):
-    """Receives uploads of SBOMs and large envelopes, and stores the documents."""
+    """Receives uploads of SBOMs and large envelopes, stores them, and calls `on_change` with their digests."""
 
-    def __init__(self, replica: Replica, blobs: BlobStore) -> None:
+    def __init__(
+        self, replica: Replica, blobs: BlobStore, on_change: Callable[[str], None]
+    ) -> None:
         super().__init__(replica)
         self._blobs = blobs
+        self._on_change = on_change
         self._in_progress = 0
 
     async def upload_sbom(
@@ -321,6 +326,7 @@ class DocumentUploads(Part):
                     grpc.StatusCode.RESOURCE_EXHAUSTED, "VALUES_FULL", str(error)
                 ) from error
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
+        self._on_change(reference.digest)
         await self._blobs.additions.copied()
         return reference
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -49,15 +49,21 @@ _MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
 
 
 class PayloadMethods(Part):
-    """The payloads of one replica."""
+    """The payloads of one replica. `on_change` is called with the digest of each upload and deletion."""
 
     def __init__(
-        self, replica: Replica, payloads: KeptPayloads, rights: PayloadRights, blobs: BlobStore
+        self,
+        replica: Replica,
+        payloads: KeptPayloads,
+        rights: PayloadRights,
+        blobs: BlobStore,
+        on_change: Callable[[str], None],
     ) -> None:
         super().__init__(replica)
         self._blobs = blobs
         self._payloads = payloads
         self._rights = rights
+        self._on_change = on_change
         self._delta_budgets: dict[str, TokenBucket] = {}
 
     async def upload_payload(
@@ -92,6 +98,7 @@ class PayloadMethods(Part):
         await self._payloads.take(first.digest, pieces)
         lacking = self._payloads.additions.lacking()
         await record_owner(self._rights.owners, owner, [first.digest])
+        self._on_change(first.digest)
         await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
         await self._blobs.additions.copied()
         return payload_pb2.UploadPayloadResponse(
@@ -245,6 +252,7 @@ class PayloadMethods(Part):
             )
         self._replica.journal()  # A standby could not audit it.
         await self._payloads.delete(request.digest)
+        self._on_change(request.digest)
         await audit_or_log(
             self._replica,
             caller,

@@ -38,6 +38,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import (
     ARTIFACT,
+    ARTIFACT_CONTENT,
     ARTIFACT_VERDICT,
     AUTHORITY,
     STREAM_SEALED,
@@ -50,6 +51,8 @@ from souverix.v1 import artifact_pb2, observation_pb2
 
 #: Longest time between two checks of a verdict that expires or lacks a payload, in seconds: the clock may be set.
 LONGEST_WAIT_S = 30.0
+
+_BLOB_NOT_HELD = ("SBOM_NOT_HELD", "ENVELOPE_NOT_HELD")
 
 
 class ArtifactVerifier(Reconciler[tuple[str, str]]):
@@ -69,7 +72,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(ARTIFACT):
+        for key in applied.of(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
         if applied.of(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
             self.begin()
@@ -83,8 +86,11 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
         bounds = self.state.validity.bounds
-        if any(bounds.sealed_incarnation(finding.signer) for finding in verdict.findings):
-            # The verdict may rely on a summary whose key has since been revoked.
+        if any(
+            bounds.sealed_incarnation(finding.signer) or finding.reason in _BLOB_NOT_HELD
+            for finding in verdict.findings
+        ):
+            # The verdict may rely on a summary whose key has since been revoked, or lack a blob that is here now.
             outcome = await self._verify(domain, subject)
             if callable(outcome):
                 return outcome

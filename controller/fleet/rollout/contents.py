@@ -11,6 +11,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from controller.fleet.facts import Facts, exists
 from controller.fleet.layers.ranks import reach_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.missing_content import (
+    describe_missing,
+    missing_content,
+    upload_command,
+)
+from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import GovernedField, versions_in
 from federation.events.aspects import POLICY
@@ -50,7 +56,7 @@ def why_changed(
 def why_missing(
     facts: Facts, domain: str, spec: rollout_pb2.RolloutSpec, recorded: Contents
 ) -> str:
-    """Returns which recorded release a domain cannot give its nodes yet, for people; empty if there is none."""
+    """Returns which release a domain cannot give its nodes yet, for people; empty if there is none."""
     digests = {each.name: set(each.digests) for each in recorded}
     supply_policy = AdmissionPolicy(facts, 0)
     for field, version in versions_in(spec.target).items():
@@ -62,6 +68,18 @@ def why_missing(
             coverage = supply_policy.coverage(domain, version, field.component)
             if not coverage.is_verified:
                 return coverage.message
+    return why_payload_lost(facts, supply_policy.index, domain, spec)
+
+
+def why_payload_lost(
+    facts: Facts, index: ReleaseIndex, domain: str, spec: rollout_pb2.RolloutSpec
+) -> str:
+    """Returns which payload a domain needs for a rollout and must be uploaded again; empty if there is none."""
+    for field, version in versions_in(spec.target).items():
+        for artifact in index.artifacts(domain, version, field.component):
+            name = (artifact.claim.domain, artifact.subject)
+            if payloads := [each for each in missing_content(facts, *name) if each.payload]:
+                return f"{describe_missing(*name, payloads)}: {upload_command(*name)}"
     return ""
 
 

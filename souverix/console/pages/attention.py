@@ -47,6 +47,8 @@ STEPS = {
     "TPM replaced": Step("Review", "enrollments"),
     "node cloned": Step("Review", "enrollments"),
     "artifact held back": Step("See the artifacts", "artifacts"),
+    "artifact content missing": Step("See the artifacts", "artifacts"),
+    "secret key lost": Step("See the policies", "policies"),
     "vulnerability": Step("See the vulnerabilities", "vulnerabilities"),
     "revoked caller": Step("See the revocations", "revocations"),
     "log set back": Step("See the conflicts", "conflicts"),

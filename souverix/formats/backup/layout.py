@@ -57,8 +57,8 @@ class BackupEncrypted(BackupRefused):
     """The backup is encrypted, and no key was given. That does not mean that it is damaged."""
 
 
-def file_name(backup: Backup) -> str:
-    """The name for the file of a backup. Those of one replica sort by time."""
+def file_name(backup: Backup, tag: str = "") -> str:
+    """The name for the file of a backup. Those of one replica sort by time, which `tag` follows."""
     created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
     suffix = ENCRYPTED if backup.HasField("encryption") else PLAIN
-    return f"{backup.controller}-{backup.replica}-{created}{suffix}"
+    return f"{backup.controller}-{backup.replica}-{created}{tag}{suffix}"

@@ -1,6 +1,7 @@
 """Verifies an export of the audit log offline, with only a root's public key.
 
-It keeps the facts of the control lane and one segment in memory, however many entries there are.
+It keeps the facts of the control lane and one segment in memory, and the timestamps of the entries of restored
+controllers.
 
 The file is read more than once. First its control lane is replayed by the same rules that controllers use for their
 logs, until the result no longer changes. This gives the keys, the domains for which they may sign, and the point up to
@@ -23,6 +24,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import PENDING_REASONS, check_run
 from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
 from federation.rules.root_succession import roots_of
+from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import State
 from federation.writes.receipt import check_shape
 from souverix.formats.bundle.errors import BundleRefused, Reason
@@ -30,6 +32,7 @@ from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
+from souverix.v1.audit_pb2 import AuditGap
 
 #: Most replays until the control lane must be stable. Each settles what controllers one level further down wrote.
 MAX_REPLAYS = 16
@@ -45,6 +48,8 @@ class ProofStatus(enum.Enum):
     PROVED = "PROVED"
     #: A controller above ended the stream, or discarded events. Later events have no effect anywhere.
     VOID_AT_END = "VOID_AT_END"
+    #: The events are proved, but the entries of some writes were lost in a restore.
+    INCOMPLETE = "INCOMPLETE"
     #: From some event on, it is unknown whether the signer was allowed to sign.
     UNPROVED = "UNPROVED"
     #: The stream was changed, its beginning is missing, or somebody signed it who was not allowed to.
@@ -80,6 +85,8 @@ class AuditReport:
     streams: list[StreamReport]
     #: Known domains that have no audit stream in the file.
     uncovered: list[str] = field(default_factory=list)
+    #: Writes of the control lane whose entries were lost. The file has no other writes.
+    gaps: list[AuditGap] = field(default_factory=list)
 
     @property
     def first_fault(self) -> StreamReport | None:
@@ -186,14 +193,23 @@ def verify_audit(
         )
     claim.check(state, manifest.exporter_domain)
     audit = _ChainChecker()
-    for stream, run in _runs(reader, Lane.AUDIT):
+    origins = (stream.origin for stream, _ in _runs(reader, Lane.CONTROL, Lane.AUDIT))
+    gap_finder = AuditGapFinder(state, manifest.exporter_domain, origins)
+    for stream, run in _runs(reader, Lane.CONTROL, Lane.AUDIT):
+        gap_finder.add(stream, run)
+        if stream.lane is Lane.CONTROL:
+            continue
         before = audit.check(stream, run)
         if before is not None:
             _check_run(state, audit.reports[stream], run, before)
         advance(len(run.events))
+    uncovered = sorted(set(state.authority.records) - {stream.domain for stream in audit.reports})
+    gaps = gap_finder.gaps()
+    for stream, gap in gaps.items():
+        report = audit.reports.setdefault(stream, StreamReport(stream))
+        report.stop(ProofStatus.INCOMPLETE, "ENTRIES_LOST", f"gap {gap.id}")
     reports = [*control, *(audit.reports[stream] for stream in sorted(audit.reports))]
-    domains = {stream.domain for stream in audit.reports}
-    return AuditReport(manifest, reports, sorted(set(state.authority.records) - domains))
+    return AuditReport(manifest, reports, uncovered, list(gaps.values()))
 
 
 def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
@@ -282,8 +298,8 @@ def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: b
     )
 
 
-def _runs(reader: BundleReader, lane: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
-    """The runs of events of a lane. Raises `BundleRefused`."""
+def _runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
+    """The runs of events of some lanes. Raises `BundleRefused`."""
     for content in reader.contents():
         for run in content.runs:
             try:
@@ -291,5 +307,5 @@ def _runs(reader: BundleReader, lane: Lane) -> Iterator[tuple[StreamId, event_pb
                 check_shape(stream, run)
             except InvalidWrite as error:
                 raise BundleRefused(Reason.MALFORMED, str(error)) from error
-            if stream.lane is lane:
+            if stream.lane in lanes:
                 yield stream, run

@@ -25,7 +25,7 @@ class Top:
     def __init__(self, place: Controller) -> None:
         self._place, host = place, place.host
         self._methods = PayloadMethods(
-            place.replica, host.payloads, host.payload_rights, host.blobs
+            place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None
         )
 
     async def publish(self, number: int, owner: str, component: str = "c") -> str:

@@ -1,11 +1,11 @@
-"""Releases that nodes have refused by their pinned signers, and artifacts that have lost their version."""
+"""Releases that nodes have refused by their pinned signers, and artifacts that have lost their version or content."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.features.attention.fact_check import CheckContext, Tracker, subject_check
 from controller.features.attention.node_check import (
     CheckedNode,
     node_check,
@@ -13,6 +13,11 @@ from controller.features.attention.node_check import (
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import authority_in, is_retired, optional_ms, state_of
 from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.supply.missing_content import (
+    describe_missing,
+    missing_content,
+    upload_command,
+)
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
 from federation.state.state import Applied
@@ -106,3 +111,31 @@ class HeldBackArtifacts(Tracker):
             if each.exists and (reason := index.why_held_back(each.claim))
         )
         return CheckResult(tuple(conditions))
+
+
+ARTIFACT_CONTENT_MISSING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ARTIFACT_CONTENT_MISSING,
+    weight=15,
+    title="Content of artifact {id} is missing",
+    group="{count} artifacts of {domain} have missing content",
+    group_step="get artifacts --domain {domain}",
+    dated=False,
+)
+
+
+@subject_check("artifacts")
+def check_artifact_content(context: CheckContext, domain: str, subject: str) -> CheckResult:
+    """Finds uploaded content that a controller has lost. Uploading it again or deleting the artifact ends the item."""
+    missing = missing_content(context.facts, domain, subject)
+    if not missing:
+        return CheckResult()
+    condition = Condition(
+        ARTIFACT_CONTENT_MISSING,
+        domain,
+        subject,
+        Severity.HIGH,
+        context.now_ms,
+        describe_missing(domain, subject, missing),
+        upload_command(domain, subject),
+    )
+    return CheckResult((condition,))

@@ -6,7 +6,7 @@ finds an error, the run ends with its own exit code.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
 from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
-from souverix.cli.errors import NotFound, NotIntact
+from souverix.cli.errors import Incomplete, NotFound, NotIntact
 from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
@@ -79,8 +79,21 @@ COLUMNS: Columns = {
     "REASON": _reason,
     "CHANGES": lambda entry: "; ".join(change_texts(entry)),
 }
+
+
+def _verdict(verdict: audit_pb2.StreamVerdict) -> str:
+    if verdict.intact:
+        return "intact"
+    return "incomplete" if verdict.HasField("gap") and not verdict.fault else "faulty"
+
+
+UNAUDITED_WRITES: Columns = {
+    "TIME": lambda write: format_time(write.time),
+    "WHO": "principal",
+    "SUBJECT": "subject",
+}
 VERDICTS: Columns = {
-    "VERDICT": lambda verdict: coloured("intact" if verdict.intact else "faulty"),
+    "VERDICT": lambda verdict: coloured(_verdict(verdict)),
     **STREAM,
     "EVENTS": "events",
     "REMOVED": "removed_events",
@@ -91,6 +104,7 @@ VERDICTS: Columns = {
 _DESCRIPTIONS = {
     ProofStatus.PROVED: "intact",
     ProofStatus.VOID_AT_END: "void at end",
+    ProofStatus.INCOMPLETE: "incomplete",
     ProofStatus.UNPROVED: "unproved",
     ProofStatus.BROKEN: "faulty",
 }
@@ -228,12 +242,24 @@ def export(session: Session, path: Path) -> None:
     "With --file: public key of a root of the federation, 64 hexadecimal digits.",
     type=read_public_key,
 )
-def verify(session: Session, path: Path | None, root_key: bytes | None, **given: Any) -> None:
+@option(
+    "--accept-gap ID",
+    "Do not fail because of this gap, which a known restore has left. It is still shown. Can be repeated.",
+    "accepted_gaps",
+    multiple=True,
+)
+def verify(
+    session: Session,
+    path: Path | None,
+    root_key: bytes | None,
+    accepted_gaps: Collection[str],
+    **given: Any,
+) -> None:
     """Verify the hash chains and signatures of the log, or of an export. The controller reads its log. With --file, the
     export is read here.
 
-    Exit code 0: everything is intact. 8: an error was found, or the verification did not finish. 1: no stream
-    matches, so nothing was verified.
+    Exit code 0: everything is intact, except for accepted gaps. 8: an error was found, or the verification did not
+    finish. 10: no error was found, but a restore has lost audit entries. 1: no stream matches, so nothing was verified.
 
     \b
     souverixctl audit verify --all-lanes
@@ -245,7 +271,7 @@ def verify(session: Session, path: Path | None, root_key: bytes | None, **given:
                 "--file needs --root-key, and cannot be combined with --domain or --all-lanes",
                 "add --root-key KEY, and remove --domain and --all-lanes",
             )
-        _verify_file(session, path, root_key)
+        _verify_file(session, path, root_key, accepted_gaps)
         return
     if root_key:
         raise BadInput("--root-key works only with --file", "add --file FILE")
@@ -269,15 +295,35 @@ def verify(session: Session, path: Path | None, root_key: bytes | None, **given:
     _present_verdicts(session, verdicts, summary)
     if summary is None:
         raise NotIntact("the verification ended without a summary", "run it again")
-    faulty = max(summary.faulty_streams, sum(not each.intact for each in verdicts))
+    faulty = max(summary.faulty_streams, sum(_verdict(each) == "faulty" for each in verdicts))
     if faulty:
         raise NotIntact(
             f"{faulty} of {counted(summary.streams, 'stream')} not intact",
             "keep this log as evidence, and compare it with the same streams at the parent controller",
         )
+    _check_gaps(session, [each.gap for each in verdicts if each.HasField("gap")], accepted_gaps)
     if not summary.streams:
         raise ClientError(
             "nothing was verified: no stream matches", "see `souverixctl get streams`"
+        )
+
+
+def _check_gaps(
+    session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted: Collection[str]
+) -> None:
+    """Shows the writes in each gap. Raises `Incomplete` unless all gaps are accepted."""
+    if session.output.is_table:
+        for gap in gaps:
+            session.output.line(
+                f"gap {gap.id}: no audit entries for {counted(gap.write_count, 'write')} in {gap.domain},"
+                f" from {format_time(gap.start_time)} to {format_time(gap.end_time)}"
+            )
+            show_table(session, UNAUDITED_WRITES, gap.writes, "no writes")
+    if unaccepted := sorted({gap.id for gap in gaps}.difference(accepted)):
+        flags = " ".join(f"--accept-gap {gap_id}" for gap_id in unaccepted)
+        raise Incomplete(
+            "the audit log is incomplete: a restore recovered writes without their audit entries",
+            f"check that the restore was authorized and review the writes, then verify with {flags}",
         )
 
 
@@ -294,13 +340,18 @@ def _present_verdicts(
         return
     show_table(session, VERDICTS, verdicts, "no streams")
     if summary is not None:
+        incomplete = (
+            f", {summary.incomplete_streams} incomplete" if summary.incomplete_streams else ""
+        )
         session.output.line(
             f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')},"
-            f" {summary.faulty_streams} faulty; head {summary.head_hash or '-'}"
+            f" {summary.faulty_streams} faulty{incomplete}; head {summary.head_hash or '-'}"
         )
 
 
-def _verify_file(session: Session, path: Path, root_key: bytes) -> None:
+def _verify_file(
+    session: Session, path: Path, root_key: bytes, accepted_gaps: Collection[str]
+) -> None:
     """Verifies an export, and shows what it proves. Raises NotIntact and ClientError."""
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
@@ -320,6 +371,7 @@ def _verify_file(session: Session, path: Path, root_key: bytes) -> None:
             f" {fault.where}",
             "keep the file as evidence; export the log again, also at the parent controller, and compare",
         )
+    _check_gaps(session, report.gaps, accepted_gaps)
     if not any(each.stream.lane.name == "AUDIT" for each in report.streams):
         raise ClientError(
             f"{path} contains no audit events", "export the log at another controller"
@@ -361,6 +413,7 @@ def _document(report: AuditReport) -> dict[str, object]:
             }
             for each in report.streams
         ],
+        "gaps": [as_document(gap) for gap in report.gaps],
         "roots": root_keys(report.manifest.root_chain),
         "uncoveredDomains": report.uncovered,
     }

@@ -15,6 +15,7 @@ COLUMNS: Columns = {
     "RESOURCE": "resource",
     "FIELD": "field",
     "KEY REPLACED": "key_replaced",
+    "KEY LOST": "key_lost",
     Wide("KEY"): "key",
     Wide("ID"): "id",
 }

@@ -72,6 +72,7 @@ def _signers(artifact: artifact_pb2.Artifact) -> str:
 def _marks(artifact: artifact_pb2.Artifact) -> str:
     marks = ["to be verified again"] if artifact.verdict_stale else []
     marks += ["held back"] if artifact.held_back else []
+    marks += ["content missing"] if artifact.missing_content else []
     marks += ["no way back"] if artifact.spec.no_way_back else []
     return ", ".join([*marks, *(["conflict"] if artifact.conflicted_aspects else [])])
 
@@ -346,6 +347,46 @@ def attach_envelope(session: Session, document: bytes, **given: Any) -> None:
     present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
 
+@verbs.create.command("content")
+@ARTIFACTS.argument
+@click.argument("files", metavar="FILE...", nargs=-1, required=True)
+@options.reason_of_calls
+def upload_content(session: Session, name: str, files: Sequence[str]) -> None:
+    """Upload the payloads, SBOMs or envelopes of an existing artifact, for example after a restore has lost them.
+
+    Files are matched by digest. Those that do not belong to the artifact are skipped.
+
+    \b
+    souverixctl create content region-a/gw-2 gw.deb gw.cdx.json
+    """
+    artifact = session.connection.call(artifact_pb2.GetArtifactRequest(name=name)).artifact
+    uploaded = [file for file in files if _upload_if_named(session, artifact, file)]
+    if not uploaded:
+        raise BadInput(
+            f"none of the files belongs to artifact {scoped_id(artifact)}",
+            f"compare their SHA-256 digests with `souverixctl describe artifact {scoped_id(artifact)}`",
+        )
+    for file in files:
+        outcome = "uploaded" if file in uploaded else "skipped, not part of the artifact"
+        session.output.note(f"{file}: {outcome}")
+
+
+def _upload_if_named(session: Session, artifact: artifact_pb2.Artifact, file: str) -> bool:
+    """Uploads a file if the artifact names its digest, and returns whether it does."""
+    spec, digest = artifact.spec, digest_of(file)
+    contents: list[Any] = [spec, *spec.platforms]
+    layers = [payload for content in spec.platforms for payload in content.payloads]
+    if any(content.sbom.digest == digest for content in contents):
+        upload_sbom(session, read_file(file), artifact.domain)
+    elif any(envelope.blob.digest == digest for envelope in spec.envelopes):
+        _upload_envelope(session, read_file(file), artifact.domain)
+    elif any(payload.digest == digest for payload in (*contents, *layers)):
+        upload_file(session, file, artifact.domain)
+    else:
+        return False
+    return True
+
+
 @verbs.get.command("verdict")
 @ARTIFACTS.argument
 @option("--for-domain DOMAIN", "Use the trust settings of this domain below.")
@@ -403,10 +444,14 @@ def envelope_of(
     """Returns an envelope. One that does not fit into the log beside `others` is uploaded. Raises Refused."""
     if len(document) + sum(each.ByteSize() for each in others) <= MAX_ENVELOPE_BYTES:
         return artifact_pb2.SignedEnvelope(document=document)
+    return artifact_pb2.SignedEnvelope(blob=_upload_envelope(session, document, domain))
+
+
+def _upload_envelope(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
     reply = session.connection.call(
         partial(_pieces, artifact_pb2.UploadEnvelopeRequest, document, domain)
     )
-    return artifact_pb2.SignedEnvelope(blob=reply.blob)
+    return reply.blob
 
 
 def _pieces(request: Callable[..., _Request], document: bytes, domain: str) -> Iterator[_Request]:

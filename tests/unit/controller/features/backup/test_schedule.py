@@ -116,10 +116,10 @@ async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
     task = asyncio.create_task(scheduled.run())
     try:
         await until(lambda: scheduled.status and scheduled.status.newest_s, "the first backup")
-        await clock.advance(seconds=2 * schedule.KEYS_SETTLE_S)
+        await clock.advance(seconds=2 * schedule.CHANGE_DELAY_S)
         assert len(backups(directory)) == 1
         await replica.keys.share(replica.journal(), {"entry": b"1"})
-        await clock.advance(seconds=schedule.KEYS_SETTLE_S)
+        await clock.advance(seconds=schedule.CHANGE_DELAY_S)
         await until(lambda: len(backups(directory)) == 2, "another backup")
     finally:
         await cancel_and_wait(task)

@@ -55,7 +55,9 @@ async def declare(place: Controller, caller: Any, domain: str) -> Any:
 async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
     """Tells whether a machine with a certificate of a domain gets the payload."""
     host = place.host
-    methods = PayloadMethods(place.replica, host.payloads, host.payload_rights, host.blobs)
+    methods = PayloadMethods(
+        place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None
+    )
     caller = Caller(f"{kind}:x", "", issued_by=domain)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     try:

@@ -111,7 +111,9 @@ async def test_machines_may_read_and_operators_may_upload(
 
 async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller) -> None:
     rights = PayloadRights(root.replica, root.host.blobs.owners.uploaded)
-    methods = PayloadMethods(root.replica, root.host.payloads, rights, root.host.blobs)
+    methods = PayloadMethods(
+        root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None
+    )
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     with pytest.raises(AccessDenied, match="is not below global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))

@@ -1,0 +1,36 @@
+"""Secrets that can no longer be decrypted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.probe import ProbeContext, probe
+from controller.fleet.attention.rules import Severity
+from controller.replica.losses import undecryptable_secrets
+from souverix.v1 import attention_pb2
+
+SECRET_KEY_LOST = AttentionKind(
+    attention_pb2.ATTENTION_KIND_SECRET_KEY_LOST,
+    weight=20,
+    title="A secret in {id} cannot be decrypted",
+    group="{count} policies and rollouts of {domain} have secrets that cannot be decrypted",
+    group_step="get secrets --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe(leader_only=True, slow=True)
+def probe_secret_keys(context: ProbeContext) -> Iterator[Condition]:
+    """Yields the policies and rollouts with secrets whose key this controller has lost."""
+    for loss in undecryptable_secrets(context.replica):
+        yield Condition(
+            SECRET_KEY_LOST,
+            loss.domain,
+            loss.resource.removeprefix(f"domains/{loss.domain}/"),
+            Severity.HIGH,
+            context.now_ms,
+            loss.message,
+            loss.fix,
+        )

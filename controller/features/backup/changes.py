@@ -1,0 +1,99 @@
+"""The changes that should not wait for the next scheduled backup: membership, revocations and keys."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from controller.replica.replica import Replica
+from federation.events import aspects
+from federation.events.identifiers import Aspect, Key, StreamId
+from federation.state.state import Applied
+
+#: The facts that decide whom a controller trusts, each with the collection of its subjects.
+MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
+    aspects.KEY_GRANT: "controllers",
+    aspects.KEY_SUCCESSION: "controllers",
+    aspects.STREAM_SEALED: "controllers",
+    aspects.RETIREMENT: "domains",
+    aspects.CERTIFICATE_AUTHORITY: "domains",
+    aspects.DOMAIN_MOVE: "moves",
+    aspects.REVOCATION: "revocations",
+}
+
+
+class UnsavedChanges:
+    """Tracks whether a replica has such changes that its newest backup lacks."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._domain = replica.config.controller.domain
+        #: When the oldest unsaved change was made, in monotonic seconds. None: there is none.
+        self._since_s: float | None = None
+        self._changed = asyncio.Event()
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Notices new changes until the block ends."""
+        with (
+            self._replica.changes.listen(self._on_commit),
+            self._replica.keys.listen(self._on_new_keys),
+        ):
+            yield
+
+    async def load(self, backup_s: float) -> None:
+        """Finds the changes from before a restart that are newer than `backup_s`, in seconds since the epoch."""
+        for changed_ms in self._change_times_ms():
+            if changed_ms >= backup_s * 1000:
+                age_s = max(0.0, time.time() - changed_ms / 1000)
+                self._add(time.monotonic() - age_s)
+            await asyncio.sleep(0)
+
+    async def oldest(self) -> float:
+        """Waits for an unsaved change, and returns the time of the oldest one, in monotonic seconds."""
+        while self._since_s is None:
+            self._changed.clear()
+            await self._changed.wait()
+        return self._since_s
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Wraps a backup. Changes during the block stay unsaved, and so do earlier ones if the block raises."""
+        since_s, self._since_s = self._since_s, None
+        try:
+            yield
+        except Exception:
+            if since_s is not None:
+                self._add(since_s)
+            raise
+
+    def _change_times_ms(self) -> Iterator[int]:
+        state = self._replica.state
+        if self._backups_have_keys:
+            yield self._replica.keys.store.shared.version
+        for aspect, collection in MEMBERSHIP_ASPECTS.items():
+            for domain, subject in list(state.subjects_everywhere(collection)):
+                if state.authority.is_within(domain, self._domain):
+                    for write in state.siblings(Key(domain, subject, aspect)):
+                        stream = state.streams[StreamId(domain, write.origin, aspect.lane)]
+                        yield stream.index.time_ms_of(write.sequence) or 0
+
+    @property
+    def _backups_have_keys(self) -> bool:
+        return bool(self._replica.config.backup.encrypt_to)
+
+    def _on_commit(self, applied: Applied) -> None:
+        for key in applied.of(*MEMBERSHIP_ASPECTS):
+            if self._replica.state.authority.is_within(key.domain, self._domain):
+                self._add(time.monotonic())
+
+    def _on_new_keys(self) -> None:
+        if self._backups_have_keys:
+            self._add(time.monotonic())
+
+    def _add(self, changed_s: float) -> None:
+        self._since_s = changed_s if self._since_s is None else min(self._since_s, changed_s)
+        self._changed.set()

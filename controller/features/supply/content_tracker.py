@@ -1,0 +1,110 @@
+"""Compares artifacts with the stored files, and records the result for `controller.fleet.supply.missing_content`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from controller.fleet.facts import exists
+from controller.fleet.supply.content_rights import blobs_in, digests_in
+from controller.replica.additions import why_incomplete
+from controller.replica.blobs import BlobStore, chunks_in
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.sync.kept_payloads import KeptPayloads
+from controller.sync.payload_rights import PayloadRights
+from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
+from federation.events.identifiers import Key
+from federation.events.merge import Siblings, context_of
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.internal.v1.facts_pb2 import ArtifactContent
+from souverix.v1.artifact_pb2 import ArtifactSpec
+
+#: Interval between checks for missing content, which can also arrive from another replica or in a bundle.
+RECHECK_INTERVAL_S = 30.0
+
+
+class ContentTracker(Reconciler[tuple[str, str]]):
+    """Tracks the artifacts of this controller's subtree. A key is an artifact's domain and subject."""
+
+    def __init__(
+        self, replica: Replica, payloads: KeptPayloads, rights: PayloadRights, blobs: BlobStore
+    ) -> None:
+        super().__init__(replica)
+        self._domain = replica.config.controller.domain
+        self._payloads, self._rights, self._blobs = payloads, rights, blobs
+
+    def begin(self) -> None:
+        """Adds all artifacts."""
+        self.queue.scan(self._artifacts)
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        for domain, subject, _ in applied.of(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
+            if subject.startswith("artifacts/"):
+                self.queue.add((domain, subject))
+
+    def recheck(self, digest: str) -> None:
+        """Adds the artifacts that name a digest. Call it after an upload or a deletion."""
+        for key in self._artifacts():
+            write = self.state.winner(Key(*key, ARTIFACT))
+            if write is not None and digest.encode() in write.raw:
+                self.queue.add(key)
+
+    async def reconcile(self, key: tuple[str, str]) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        state, domain = self.state, key[0]
+        spec = ARTIFACT.read(state, *key)
+        if spec is None or not exists(state, *key) or not self._is_writable(domain):
+            return None
+        fact = Key(*key, ARTIFACT_CONTENT)
+        own = tuple(write for write in state.siblings(fact) if write.origin.controller == self.me)
+        records = [write.body() for write in own] or [ArtifactContent()]
+        was_stored = {digest for record in records for digest in record.stored_digests}
+        was_missing = {digest for record in records for digest in record.missing_digests}
+        expected = (was_stored | was_missing) & digests_in(spec)
+
+        is_copying = why_incomplete(self._payloads.additions, self._blobs.additions)
+        stored = await self._stored(domain, spec, expected)
+        missing = {each for each in expected - stored if not await self._payloads.is_deleted(each)}
+        if is_copying and missing - was_missing:
+            return RECHECK_INTERVAL_S  # Another replica may have the content.
+        record = ArtifactContent(stored_digests=sorted(stored), missing_digests=sorted(missing))
+        if records != [record]:
+            return partial(self._write, fact, record, own)
+        return RECHECK_INTERVAL_S if missing else None
+
+    def _artifacts(self) -> Iterator[tuple[str, str]]:
+        return self.state.subjects_everywhere("artifacts")
+
+    def _is_writable(self, domain: str) -> bool:
+        tree = self.state.authority
+        return domain in tree.records and tree.is_within(domain, self._domain)
+
+    async def _stored(self, domain: str, spec: ArtifactSpec, expected: set[str]) -> set[str]:
+        """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
+        blobs = {blob.digest: blob for blob in blobs_in(spec)}
+        readers = self.state.authority.subtree_of(domain)
+        stored = set()
+        for digest in digests_in(spec):
+            if digest in blobs:
+                # Only the master-of-record needs blobs, for verification. Other controllers hold copies.
+                is_tracked = self.decides(domain) or digest in expected
+                is_held = is_tracked and not await self._blobs.missing(chunks_in(blobs[digest]))
+            else:
+                is_held = (await self._payloads.stat(digest)).uploaded
+            # The domain can read the record, which must not reveal the uploads of other domains.
+            if is_held and await self._rights.allows(readers, digest):
+                stored.add(digest)
+        return stored
+
+    def _write(
+        self,
+        fact: Key[ArtifactContent],
+        record: ArtifactContent,
+        replaced: Siblings,
+        proposal: Proposal,
+    ) -> None:
+        if self._is_writable(fact.domain):
+            proposal.write(*fact, record, principal=self.principal, context=context_of(replaced))

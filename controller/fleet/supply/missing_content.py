@@ -1,0 +1,53 @@
+"""Tells which uploaded content of an artifact has been lost.
+
+The log replicates an artifact's declaration, but not its files. A declaration alone does not say whether they were ever
+uploaded, so each controller records the uploads that it holds in an `ArtifactContent` fact. A controller replaces only
+its own value, and the values of several controllers stay concurrent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from controller.fleet.facts import Facts, exists
+from controller.fleet.supply.content_rights import blobs_in, digests_in
+from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
+from federation.events.identifiers import Key
+from souverix.v1.artifact_pb2 import MissingContent
+
+
+def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingContent]:
+    """Returns the content of an artifact that one controller has lost and that no other holds as an upload."""
+    lost_by: dict[str, str] = {}
+    stored: set[str] = set()
+    for write in facts.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
+        record = write.body()
+        lost_by.update(dict.fromkeys(record.missing_digests, write.origin.controller))
+        stored.update(record.stored_digests)
+    spec = ARTIFACT.read(facts, domain, subject) if lost_by else None
+    if spec is None or not exists(facts, domain, subject):
+        return []
+    blobs = {blob.digest for blob in blobs_in(spec)}
+    return [
+        MissingContent(digest=digest, controller=lost_by[digest], payload=digest not in blobs)
+        for digest in sorted(digests_in(spec).intersection(lost_by) - stored)
+    ]
+
+
+def describe_missing(domain: str, subject: str, missing: Sequence[MissingContent]) -> str:
+    """Describes a non-empty result of `missing_content`."""
+    first, *others = missing
+    more = f" and {len(others)} more" if others else ""
+    return (
+        f"{first.controller} has lost content of artifact {_scoped_id(domain, subject)} "
+        f"({first.digest}{more}); upload it there again"
+    )
+
+
+def upload_command(domain: str, subject: str) -> str:
+    """Returns the command that uploads an artifact's missing content."""
+    return f"souverixctl create content {_scoped_id(domain, subject)} FILE"
+
+
+def _scoped_id(domain: str, subject: str) -> str:
+    return f"{domain}/{subject.partition('/')[2]}"

@@ -1,0 +1,118 @@
+"""Lists the data that a restored or rebuilt controller could not recover from its peers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import cache
+from itertools import groupby
+
+from controller.fleet import set_back
+from controller.fleet.declared_secrets import secrets_in_domain
+from controller.fleet.facts import resource_name
+from controller.fleet.supply.missing_content import (
+    describe_missing,
+    missing_content,
+    upload_command,
+)
+from controller.pki.domain_keys import DomainKeys
+from controller.replica.replica import Replica
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Origin, StreamId
+from federation.state.audit_gaps import AuditGapFinder
+from federation.state.state import State
+from souverix.formatting import counted
+from souverix.v1 import backup_pb2
+from souverix.v1.backup_pb2 import Loss
+
+#: Amount of the log that is examined before other tasks may run.
+READ_BYTES = 256 * 1024
+
+
+async def list_losses(replica: Replica) -> list[Loss]:
+    """Returns the audit gaps of the last restore, and the missing content and secret keys of the controller's subtree.
+
+    The list can grow while peers are still returning events. The caller must authorize the reader for each loss's
+    domain. Raises `LogError`.
+    """
+    audit_gaps = await _audit_gaps(replica)
+    return [*audit_gaps, *_missing_content(replica), *undecryptable_secrets(replica)]
+
+
+def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
+    """Yields one loss for each policy or rollout with secrets whose key this controller has lost."""
+    state = replica.state
+    keys = DomainKeys(replica.keys.store, state, replica.config.controller)
+    is_lost = cache(keys.is_lost)
+    for domain in sorted(state.authority.records):
+        secrets = secrets_in_domain(state, domain, is_lost)
+        for resource, group in groupby(secrets, lambda secret: secret.resource):
+            first, *others = group
+            more = f" and {len(others)} more" if others else ""
+            _, _, collection, resource_id = resource.split("/", 3)
+            if collection == "policies":
+                advice = "set the value again"
+                fix = f"souverixctl set policy {domain}/{resource_id} --secret FIELD=-"
+            else:
+                advice = "roll the value out again, then delete this rollout"
+                fix = f"souverixctl create rollout {domain}/NAME --secret FIELD=-"
+            yield Loss(
+                kind=backup_pb2.LOSS_KIND_SECRET_KEY,
+                domain=domain,
+                resource=resource,
+                message=f"{state.controller} has lost the key of the secret {first.field[:80]}{more}; {advice}",
+                fix=fix,
+            )
+
+
+def _missing_content(replica: Replica) -> Iterator[Loss]:
+    state = replica.state
+    for domain in state.authority.subtree_of(replica.config.controller.domain):
+        for subject in sorted(state.subjects_of(domain, "artifacts")):
+            if missing := missing_content(state, domain, subject):
+                yield Loss(
+                    kind=backup_pb2.LOSS_KIND_ARTIFACT_CONTENT,
+                    domain=domain,
+                    resource=resource_name(domain, subject),
+                    message=describe_missing(domain, subject, missing),
+                    fix=upload_command(domain, subject),
+                )
+
+
+async def _audit_gaps(replica: Replica) -> list[Loss]:
+    state, domain = replica.state, replica.config.controller.domain
+    origin = Origin(state.controller, max(replica.incarnation, state.own_incarnation()))
+    finder = AuditGapFinder(state, domain, [origin])
+    offsets = _refill_offsets(state, domain, origin)
+    while offsets and (commits := await replica.read_commits(offsets[0], READ_BYTES)):
+        for commit in commits:
+            for run in commit.runs:
+                finder.add(stream_from_message(run.stream), run)
+        offsets = range(commits[-1].offset + 1, offsets.stop)
+        await asyncio.sleep(0)
+    return [
+        Loss(
+            kind=backup_pb2.LOSS_KIND_AUDIT_ENTRIES,
+            domain=gap.domain,
+            resource=f"domains/{gap.domain}",
+            message=f"{counted(gap.write_count, 'write')} came back without audit entries (gap {gap.id})",
+            fix=f"souverixctl audit verify --domain {gap.domain}",
+        )
+        for gap in finder.gaps().values()
+    ]
+
+
+def _refill_offsets(state: State, domain: str, current: Origin) -> range:
+    """Returns the part of the log with the events that came back, or were appended again, after the last restore."""
+    since_ms, offsets = 0, []
+    if (write := state.winner(set_back.key_of(domain, current.controller))) is not None:
+        record = write.body()
+        since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * set_back.REPEAT_WINDOW_MS
+        index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
+        offsets.append(index.offset_holding(write.sequence))
+    for stream, held in state.streams.items():
+        if stream.origin.controller == current.controller and stream.origin != current:
+            first = held.index.first_after(since_ms)
+            if first <= held.received:
+                offsets += map(held.index.offset_holding, (first, held.received))
+    return range(min(offsets), max(offsets) + 1) if offsets else range(0)

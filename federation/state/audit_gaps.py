@@ -1,0 +1,115 @@
+"""Finds writes that survived a restore without their audit entries.
+
+A write and its audit entry are committed together, but they replicate in different streams, and children never receive
+the audit streams of their ancestors. A restored controller can therefore recover a write and not its entry. The hash
+chain does not reveal this, because the remaining audit stream is a valid prefix.
+
+Each audited event carries the timestamp of its entry (`Event.audit_stamp`). A sequence number would not identify the
+entry: a controller reuses sequence numbers after a disk rollback, and renumbers events when it repairs its log.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.state import State
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import audit_pb2
+
+#: Maximum number of writes that a gap lists. The rest are only counted.
+MAX_LISTED_WRITES = 1000
+
+#: Maximum length of a listed subject or principal, so that a gap fits into one gRPC message.
+MAX_NAME_CHARS = 256
+
+
+class _Write(NamedTuple):
+    time_ms: int
+    domain: str
+    origin: Origin
+    subject: str
+    principal: str
+
+
+class AuditGapFinder:
+    """Matches audited writes with audit entries, which may be added in any order.
+
+    It checks the controllers in the subtree of `domain`, and only incarnations that a later one in `origins` has
+    replaced. The entries of a current incarnation may still be in transit.
+    """
+
+    def __init__(self, state: State, domain: str, origins: Iterable[Origin]) -> None:
+        self._state = state
+        tree = state.authority
+        self._current_incarnations = {
+            controller: incarnation
+            for controller, incarnation in sorted(set(origins))
+            if incarnation > 1 and tree.is_within(tree.domain_served_by(controller) or "", domain)
+        }
+        self._entry_stamps: dict[str, set[int]] = defaultdict(set)
+        #: By controller and timestamp of the missing entry, then by domain and subject.
+        self._unmatched: dict[tuple[str, int], dict[tuple[str, str], _Write]] = defaultdict(dict)
+
+    def add(self, stream: StreamId, run: event_pb2.Run) -> None:
+        """Examines a run of events of any lane."""
+        controller, incarnation = stream.origin
+        current_incarnation = self._current_incarnations.get(controller)
+        if current_incarnation is None:
+            return
+        if stream.lane is Lane.AUDIT:
+            for _, event in _events(run):
+                self._entry_stamps[controller].add(event.stamp)
+                self._unmatched.pop((controller, event.stamp), None)
+        elif incarnation < current_incarnation:
+            for sequence, event in _events(run):
+                if event.audit_stamp and event.audit_stamp not in self._entry_stamps[controller]:
+                    self._add_unmatched(stream, sequence, event)
+
+    def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
+        """Returns the gaps, by the audit stream of the domain and origin of their writes."""
+        by_stream: dict[StreamId, list[_Write]] = defaultdict(list)
+        for writes in self._unmatched.values():
+            for write in writes.values():
+                by_stream[StreamId(write.domain, write.origin, Lane.AUDIT)].append(write)
+        return {stream: _gap(stream, by_stream[stream]) for stream in sorted(by_stream)}
+
+    def _add_unmatched(self, stream: StreamId, sequence: int, event: event_pb2.Event) -> None:
+        held = self._state.streams.get(stream)
+        if held is None or sequence > held.applied or held.has_skipped(sequence):
+            return  # The write never took effect.
+        writes = self._unmatched[stream.origin.controller, event.audit_stamp]
+        writes[stream.domain, event.subject] = _Write(
+            wall_ms_of(held.index.made_at(held.index.run_of(sequence), event.audit_stamp)),
+            stream.domain,
+            stream.origin,
+            event.subject[:MAX_NAME_CHARS],
+            event.principal[:MAX_NAME_CHARS],
+        )
+
+
+def _events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
+    """Yields events with their sequence numbers. Skips damaged ones, which the hash chain reveals."""
+    for sequence, raw in enumerate(run.events, run.first_sequence):
+        with suppress(DecodeError):
+            yield sequence, event_pb2.Event.FromString(raw)
+
+
+def _gap(stream: StreamId, writes: list[_Write]) -> audit_pb2.AuditGap:
+    controller, incarnation = stream.origin
+    gap = audit_pb2.AuditGap(
+        id=f"{controller}/{incarnation}", domain=stream.domain, write_count=len(writes)
+    )
+    gap.start_time.FromMilliseconds(min(writes).time_ms)
+    gap.end_time.FromMilliseconds(max(writes).time_ms)
+    for write in heapq.nsmallest(MAX_LISTED_WRITES, writes):
+        listed = gap.writes.add(subject=write.subject, principal=write.principal)
+        listed.time.FromMilliseconds(write.time_ms)
+    return gap
