@@ -80,7 +80,10 @@ class SigningKeyService(Part):
     async def revoke_controller(
         self, request: signing_key_pb2.RevokeControllerRequest, caller: Caller
     ) -> signing_key_pb2.RevokeControllerResponse:
-        """Revokes the streams of a controller below, and grants it a new key if the request has one."""
+        """Revokes the streams of a controller below, and grants it a new key if the request has one.
+
+        Raises `InvalidWrite` for an invalid request, and the errors of `write_as_parent`.
+        """
         state, controller = self._state, request.controller
         domain = self._domain_of(request, caller)
         subject = f"controllers/{controller}"
