@@ -94,7 +94,7 @@ class Compaction:
                     await self._time_slices.rest(time.monotonic() - began_s)
                 began_s = time.monotonic()
             self._archived_bytes = applied_bytes
-        if log.archived_to != self._published_to and log.segments:
+        if log.archived_to != self._published_to:
             await log.note_archived(replica.config.controller.replica)
             self._published_to = log.archived_to
 

@@ -267,6 +267,9 @@ class ArchivedLog:
     async def archive_next(self) -> Segment | None:
         """Write the next segment, or return None for too few commits. Raises OSError, LogUnavailable, LogCorrupt."""
         self._start = await self.store.start()
+        # The leader may have trimmed commits that this archive lacks, so they must come from another archive.
+        if self.archived_to < self.start:
+            await self.fetch_back_to(self.archived_to)
         first = self.archived_to
         commits, is_full = await gather(self.store, first)
         if not is_full:

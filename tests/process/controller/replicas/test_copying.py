@@ -146,9 +146,14 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     await until(lambda: len(log.only_archived()) > 1, "the compaction")
     second = (await replicas.start("r2")).replica
     assert isinstance(second.log, ArchivedLog)
-    copied = second.log.only_archived
-    # Segments that the replay does not need are copied in the background, newest first.
-    await until(lambda: any(segment.first == 0 for segment in copied()), "the oldest segment")
+    copy = second.log
+
+    # Segments that the replay does not need are copied in the background, while the leader may still be trimming.
+    def is_complete() -> bool:
+        has_oldest = any(segment.first == 0 for segment in copy.segments)
+        return has_oldest and copy.archived_to >= log.archived_to
+
+    await until(is_complete, "a complete copy of the archive")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
     assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30

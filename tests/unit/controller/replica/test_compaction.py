@@ -107,6 +107,24 @@ async def test_a_standby_archives_for_itself_and_never_trims(
         await standby.stop()
 
 
+async def test_the_leader_keeps_commits_for_a_standby_that_has_no_segment_yet(
+    leader: Compacting, tmp_path: Path
+) -> None:
+    standby = Compacting(tmp_path, "r2")
+    try:
+        await standby.replica.replayed()
+        await standby.compaction.run_once()
+        await leader.write(50)
+        await leader.stored()
+
+        await leader.compaction.run_once()
+
+        assert leader.kept_bytes() > BUDGET_BYTES
+        assert leader.log.start == 0
+    finally:
+        await standby.stop()
+
+
 async def test_compaction_goes_on_after_a_failure(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
