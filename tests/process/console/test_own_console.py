@@ -26,7 +26,7 @@ from tests.process.console.consoles import (
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "global"
 ROLLOUT = f"{TOP}/gateway"
@@ -68,10 +68,11 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
     host = running.address.partition("?")[0]
-    assert httpx.get(host).status_code == 403
-    assert httpx.get(f"{host}live").status_code == 403
-    assert httpx.get(host, headers={"Host": "example.org"}).status_code == 400
-    opened = httpx.get(running.address)
+    get = partial(httpx.get, timeout=DEADLINE_S)
+    assert get(host).status_code == 403
+    assert get(f"{host}live").status_code == 403
+    assert get(host, headers={"Host": "example.org"}).status_code == 400
+    opened = get(running.address)
     assert opened.headers["location"] == "/"
     assert "HttpOnly" in opened.headers["set-cookie"]
     assert "SameSite=strict" in opened.headers["set-cookie"]

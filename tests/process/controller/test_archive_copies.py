@@ -26,6 +26,7 @@ from tests.unit.controller.replica.compacting import (
     leader,
     small_segments,
 )
+from tools.lab.waiting import DEADLINE_S
 
 __all__ = ["few_at_once", "leader", "small_segments"]
 
@@ -43,7 +44,7 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         process = subprocess.Popen(command, stdout=output, stderr=output)
     try:
         transport = httpx.HTTPTransport(retries=STARTING_TRIES)
-        with httpx.Client(transport=transport) as client:
+        with httpx.Client(transport=transport, timeout=DEADLINE_S) as client:
             assert client.put(f"{address}/archive").is_success
         for name, value in {
             "AWS_ACCESS_KEY_ID": "test",

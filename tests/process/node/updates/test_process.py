@@ -11,7 +11,7 @@ import pytest
 
 from souverix.node.updates.records import Record, Target, read_record, write_record
 from souverix.node.updates.states import State
-from tools.lab.waiting import wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: It kills the process that called it, the first time that it gets each verb: before and after it did its work. Then it
 #: would go on alone, and `clash`.
@@ -30,8 +30,6 @@ apply | rollback) echo "$SOUVERIX_VERSION" >version ;;
 esac
 [ "$1" = inspect ] || fall "after-$1"
 """
-
-TIMEOUT_S = 30.0
 
 
 class Updates:
@@ -81,7 +79,7 @@ class Updates:
                 self.start()
             return None
 
-        record = wait_until(done, "the record", TIMEOUT_S)
+        record = wait_until(done, "the record", DEADLINE_S)
         assert record is not None
         return record
 
@@ -109,4 +107,4 @@ def test_the_process_ends_with_the_agent_that_started_it(killed: Updates) -> Non
     killed.record_when(lambda record: record.measured is not None)
     assert killed.process.stdin is not None
     killed.process.stdin.close()
-    assert killed.process.wait(TIMEOUT_S) == 0
+    assert killed.process.wait(DEADLINE_S) == 0
