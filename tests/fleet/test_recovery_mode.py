@@ -204,6 +204,20 @@ def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fl
     assert entry.record.principal == "user:alice"
 
 
+def test_the_preview_lists_what_was_not_recovered(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    backup = root.back_up()
+    create_policy(root, "global/after-backup")
+    fleet.advance(seconds=3)
+    root.restore(backup)
+    zone.restart()
+    fleet.advance(seconds=3)
+
+    preview = root.ctl("federation confirm-membership --dry-run").out
+
+    assert "not recovered: domains/global: 1 write came back without audit entries" in preview
+
+
 def test_a_confirmation_fails_if_a_member_has_appeared_since_the_preview(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     root.restore(root.back_up())

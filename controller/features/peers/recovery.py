@@ -13,6 +13,7 @@ from controller.fleet import recovery, set_back
 from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.secret_keys import lost_exclusion_count
 from controller.fleet.twin.fields import check_id, check_text
+from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.writes import WriteContext
@@ -26,6 +27,9 @@ from federation.writes.stream_revocation import seal_of
 from souverix.internal.v1.facts_pb2 import StreamSealed
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
+
+#: Maximum number of losses in a preview, which keeps it below the message size limit.
+MAX_LISTED_LOSSES = 1000
 
 
 class RecoveryReconciler(Reconciler[str]):
@@ -97,6 +101,11 @@ class MembershipConfirmation(Part):
             replica, request, caller, domain, resource, decide, needs_authority=False
         )
         reply.MergeFrom(preview)
+        if request.validate_only:
+            sees = replica.authorizer.sees(caller)
+            losses = [loss for loss in await list_losses(replica) if sees(loss.domain)]
+            reply.losses.extend(losses[:MAX_LISTED_LOSSES])
+            reply.omitted_loss_count = len(losses) - len(reply.losses)
         return reply
 
     def _preview(self) -> controller_pb2.ConfirmMembershipResponse:

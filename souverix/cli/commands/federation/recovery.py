@@ -75,6 +75,11 @@ def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipRes
         parts.append(f"restore detected at {format_time(preview.restore_time)}")
     session.output.line(*parts, f"etag {preview.etag}")
     show_table(session, MEMBER_COLUMNS, preview.members, "no controllers below this one")
+    for loss in preview.losses:
+        session.output.line(f"not recovered: {loss.resource}: {loss.message}")
+        session.output.line(f"  next: {loss.fix}")
+    if preview.omitted_loss_count:
+        session.output.line(f"not recovered: {preview.omitted_loss_count} more")
 
 
 def _ask() -> None:
