@@ -41,7 +41,7 @@ class Listeners:
     ) -> None:
         self._addresses = replica.config.listen
         self._credentials = replica.credentials
-        self.services = Services()
+        self.services = Services(replica)
         #: The port that `listen.address` is bound to; 0 before `open`.
         self.port = 0
         self._health = HealthStatus(replica.freshness)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -21,6 +22,7 @@ from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
 from controller.rpc.calls import RefusalAudit, caller_of, kind_of_call
 from controller.rpc.request_fields import check_known, check_times
+from controller.rpc.token_anchors import TokenAnchors
 from federation.errors import FederationError
 
 Handler = Callable[[Any, Caller], Awaitable[Message] | AsyncIterator[Message]]
@@ -42,7 +44,8 @@ class Part:
 class Services:
     """The services of one replica that take requests of users and programs."""
 
-    def __init__(self) -> None:
+    def __init__(self, replica: Replica) -> None:
+        self._anchors = TokenAnchors(replica)
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {}
 
     def add(self, file: FileDescriptor, *parts: Part, to: Sequence[grpc.aio.Server]) -> None:
@@ -54,7 +57,10 @@ class Services:
             if handler is None:
                 raise NotImplementedError(f"{service.full_name}/{method.name} has no handler")
             self._methods[f"/{service.full_name}/{method.name}"] = (method, handler)
-            handlers[method.name] = _rpc_handler(method, handler)
+            serve: Any = handler
+            if "resume_token" in method.input_type.fields_by_name:
+                serve = partial(self._anchors.watch, serve)
+            handlers[method.name] = _rpc_handler(method, serve)
         for server in to:
             server.add_generic_rpc_handlers(
                 [grpc.method_handlers_generic_handler(service.full_name, handlers)]

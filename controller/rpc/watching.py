@@ -3,7 +3,8 @@
 A resume token names a commit; everything before that commit was shown. A resumed watch shows every item
 that a later commit touched, in its current state. So a watch never misses a change, but may repeat one.
 Tokens are bound to the log and to the query. A token of another log, or from beyond this replica's end of
-the log, ends in OUT_OF_RANGE; the client then starts the watch again without a token.
+the log, ends in OUT_OF_RANGE; the client then starts the watch again without a token. `token_anchors.py` detects
+tokens from before a restore.
 """
 
 from __future__ import annotations
@@ -200,11 +201,13 @@ class Watch(Generic[R]):
 
 def _ended_by_retirement() -> ServiceError:
     """A retirement removes items without a write of them, so no watch can list these changes."""
-    return ServiceError(
-        grpc.StatusCode.OUT_OF_RANGE,
-        "RESUME_TOKEN_EXPIRED",
-        "a domain was retired, with all that it held; start again without a resume_token",
-    )
+    return token_expired("a domain was retired, with all that it held")
+
+
+def token_expired(cause: str) -> ServiceError:
+    """Returns the error that tells a client to restart its watch, because of `cause`."""
+    message = f"{cause}; start again without a resume_token"
+    return ServiceError(grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED", message)
 
 
 class ResumeTokens:
@@ -243,11 +246,8 @@ def resume_position(token: str, query: str, kind: type[T], known: Container[T] |
     """
     token_query, position = read_token(token, "resume_token", kind)
     if token_query != query or (known is not None and position not in known):
-        raise ServiceError(
-            grpc.StatusCode.OUT_OF_RANGE,
-            "RESUME_TOKEN_EXPIRED",
-            "resume_token is too old, or belongs to another log or process or to a watch with other fields; start "
-            "again without it",
+        raise token_expired(
+            "resume_token is too old, or belongs to another log or process or to a watch with other fields"
         )
     return position
 

@@ -150,18 +150,23 @@ class AsyncClient:
         """Yields the replies of a watch for at most `limit_s`, across reconnects. Raises Refused.
 
         A new stream continues after the last resume token. Without a token, or if the controller no longer knows its
-        position, it starts again with the present state. `opened` is called before each stream.
+        position, it starts again with the present state, and then reports the items that have disappeared as
+        `deleted`. `opened` is called before each stream.
         """
         sent = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
-        failures = 0
+        failures, items = 0, _WatchedItems()
         while True:
+            if not _resume_token(sent):
+                items.start_listing()
             left_s = None if limit_s is None else deadline_s - time.monotonic()
             opened()
             try:
                 async with aclosing(self._replies(sent, left_s)) as replies:
                     async for reply in replies:
                         failures = 0
+                        for deletion in items.update(reply):
+                            yield deletion
                         if token := _resume_token(reply):
                             sent.resume_token = token
                         yield reply
@@ -380,6 +385,32 @@ class AsyncClient:
                 cause += f" (affects {domains})"
             age = "a domain was never heard of" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
+
+
+class _WatchedItems:
+    """The items that a watch has yielded, from which it infers the deletions that it missed before listing again."""
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        #: Items of earlier streams that the current listing has not repeated yet.
+        self._unconfirmed: set[str] = set()
+
+    def start_listing(self) -> None:
+        self._unconfirmed |= self._names
+        self._names.clear()
+
+    def update(self, reply: Any) -> list[Any]:
+        """Records a reply. At the bookmark that ends a listing, returns a `deleted` reply for each missing item."""
+        if not hasattr(reply, "deleted"):
+            return []
+        if reply.bookmark:
+            missing, self._unconfirmed = sorted(self._unconfirmed), set()
+            return [type(reply)(deleted=name) for name in missing]
+        if reply.HasField("changed"):
+            self._names.add(reply.changed.name)
+        self._names.discard(reply.deleted)
+        self._unconfirmed.discard(reply.deleted or reply.changed.name)
+        return []
 
 
 class AsyncCommand:

@@ -52,7 +52,7 @@ class EnrollmentListener:
                 ("grpc.so_reuseport", 0),
             ],
         )
-        services, self._health = Services(), HealthStatus(replica.freshness)
+        services, self._health = Services(replica), HealthStatus(replica.freshness)
         services.add(join_pb2.DESCRIPTOR, join, to=[self._server])
         self._health.names += services.names
         self._health.add_to(self._server)

@@ -1,8 +1,7 @@
 """Watches of the fleet graph: send what is around a vertex, a bookmark, and then changes.
 
 Health depends on sessions and on silence as well as on commits. So a watch checks at intervals instead of
-waiting for a commit. A resume token is a digest of what was shown, not a position in a log. So it works at
-every replica of every controller that sees the same graph.
+waiting for a commit. A resume token is a digest of what was shown, not a position in a log.
 """
 
 from __future__ import annotations

@@ -1,0 +1,90 @@
+"""Binds the resume tokens of all watches to the history of the log, so that no token survives a restore.
+
+A restored log reuses offsets. If a client has seen commits up to 120, and a log that was restored to 100 grows to 130,
+resuming at 120 would skip 20 new commits and keep 20 lost ones. Every token therefore ends with an anchor: the
+incarnation, length and chain hash of the log when the token was sent. All replicas share these, so failovers and
+restarts keep tokens valid.
+
+The hash also distinguishes two restores of one backup, which can have the same incarnation. The anchor is the head,
+and not the token's own position, because a watch that lags already sends the latest state of each item.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any
+
+from controller.auth.caller import Caller
+from controller.eventlog.errors import HashUnknown
+from controller.eventlog.port import Head
+from controller.replica.replica import Replica
+from controller.rpc.paging import bad_token
+from controller.rpc.watching import token_expired
+
+_ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
+
+#: An anchor detects accidents and grants nothing, so a prefix of the hash is enough.
+_HASH_PREFIX_BYTES = 8
+
+
+class TokenAnchors:
+    """Adds anchors to the resume tokens that one replica sends, and verifies those that it receives."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._cached: tuple[Head, str] | None = None
+
+    async def watch(
+        self,
+        handler: Callable[[Any, Caller], AsyncGenerator[Any, None]],
+        request: Any,
+        caller: Caller,
+    ) -> AsyncGenerator[Any, None]:
+        """Yields the responses of a watch's `handler`, which sees tokens without anchors.
+
+        Raises `InvalidField` for a malformed token, `ServiceError` for a token of another history, and `LogError`.
+        """
+        if request.resume_token:
+            request.resume_token = await self._verify(request.resume_token)
+        async with aclosing(handler(request, caller)) as responses:
+            async for response in responses:
+                holder = response if hasattr(response, "resume_token") else response.bookmark
+                if holder.resume_token:
+                    holder.resume_token += f".{self._current_anchor()}"
+                yield response
+
+    async def _verify(self, token: str) -> str:
+        """Returns the token without its anchor."""
+        match = _ANCHORED_TOKEN.fullmatch(token)
+        if match is None:
+            raise bad_token("resume_token")
+        position, anchor, next_offset = match.groups()
+        if anchor != self._current_anchor() and anchor != await self._anchor_at(int(next_offset)):
+            raise token_expired(
+                "the event log was restored or replaced, or resume_token is too old"
+            )
+        return position
+
+    def _current_anchor(self) -> str:
+        head = self._replica.continuity.applied
+        if self._cached is None or self._cached[0] is not head:
+            self._cached = head, self._anchor(head.next_offset, head.hash)
+        return self._cached[1]
+
+    async def _anchor_at(self, next_offset: int) -> str | None:
+        """Returns the anchor of an offset in this log, or None if the log does not contain the offset."""
+        replica = self._replica
+        if next_offset > replica.state.next_offset:
+            await replica.freshness.confirm()  # Another replica may have been ahead.
+        if next_offset > replica.state.next_offset:
+            return None
+        try:
+            return self._anchor(next_offset, await replica.log.hash_before(next_offset))
+        except (HashUnknown, IndexError):
+            return None
+
+    def _anchor(self, next_offset: int, log_hash: bytes) -> str:
+        incarnation = self._replica.state.own_incarnation()
+        return f"{incarnation}.{next_offset}.{log_hash[:_HASH_PREFIX_BYTES].hex()}"
