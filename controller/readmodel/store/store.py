@@ -203,10 +203,12 @@ class Store:
         """Writes all unwritten changes and closes the file."""
         self._closing = True
         self._wake.set()
-        if self._task is not None:
-            await self._task
-        await self._blocking(self._file.close)
-        self._thread.shutdown(wait=False)
+        try:
+            if self._task is not None:
+                await self._task
+        finally:
+            await self._blocking(self._file.close)
+            self._thread.shutdown(wait=False)
 
     async def wait_for_writer(self) -> None:
         """Waits while too many changes are unwritten, so that memory does not grow. Needed by replays, which outrun the

@@ -28,7 +28,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @pytest.fixture
 def calls(root: Controller) -> LocalCalls:
-    services = Services()
+    services = Services(root.replica)
     services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica), to=[])
     return LocalCalls(RefusalAudit(root.replica), root.replica.authorizer, services)
 

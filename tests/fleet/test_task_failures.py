@@ -1,0 +1,39 @@
+"""A daemon exits when a task that it cannot work without fails, so that its service manager restarts it."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from controller.readmodel.store.store import Store
+from souverix.node.link.connection import Connection
+from souverix.node.relay.server import RelayServer
+from tests.fleet.fleet import Fleet
+
+
+def test_a_relay_exits_when_its_report_writer_fails(fleet: Fleet) -> None:
+    with (
+        patch.object(RelayServer, "run", side_effect=RuntimeError("broken")),
+        pytest.RaisesGroup(pytest.RaisesExc(RuntimeError, match="broken"), flatten_subgroups=True),
+    ):
+        fleet.add_relay("relay-1")
+
+
+def test_an_agent_exits_when_its_stream_writer_fails(fleet: Fleet) -> None:
+    with (
+        patch.object(Connection, "_next_frame", side_effect=RuntimeError("broken")),
+        pytest.RaisesGroup(pytest.RaisesExc(RuntimeError, match="broken"), flatten_subgroups=True),
+    ):
+        fleet.add_node("edge-1")
+
+
+def test_a_controller_exits_at_the_first_commit_after_its_store_writer_failed(fleet: Fleet) -> None:
+    with patch.object(Store, "_is_caught_up", side_effect=RuntimeError("broken")):
+        fleet.advance(seconds=10)
+    assert "background task failed task=Store._run" in fleet.root.log
+
+    fleet.root.ctl("create node edge-1", code=None)
+
+    with pytest.raises(RuntimeError, match="broken"):
+        fleet.advance(seconds=10)
