@@ -45,7 +45,9 @@ async def run_until_failure(*loops: Coroutine[Any, Any, None]) -> NoReturn:
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         ended = next(task for task in tasks if task.done())
-        raise failure_of(ended) or RuntimeError(f"{ended.get_name()} exited unexpectedly")
+        if (error := failure_of(ended)) is not None:
+            raise error
+        raise RuntimeError(f"{ended.get_name()} exited unexpectedly")
     finally:
         await run_uninterrupted(cancel_and_wait(*tasks))
 

@@ -43,7 +43,7 @@ class ReplicaMethods(Part):
     async def delete_replica(
         self, request: replica_pb2.DeleteReplicaRequest, caller: Caller
     ) -> replica_pb2.DeleteReplicaResponse:
-        """Removes a replica. Raises `InvalidField`, `NotFound`, `WrongState`, `LogError`."""
+        """Removes a replica. Raises `InvalidField`, `NotFound`, `WrongState`, `WriteOutcomeUnknown`, `LogError`."""
         journal, config, etcd = self._replica.journal(), self._replica.config, self._directory.etcd
         name = request.replica
         if not name:

@@ -151,7 +151,7 @@ async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) ->
         await live(laid_out, failing)
 
 
-@pytest.mark.parametrize("task", ["persist_witness", "LiveColumns.run", "LogFreshness.run"])
+@pytest.mark.parametrize("task", ["ContinuityGuard.run", "LiveColumns.run", "LogFreshness.run"])
 @pytest.mark.parametrize(
     ("error", "message"),
     [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")],
