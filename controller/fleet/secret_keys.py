@@ -50,7 +50,8 @@ def key_epoch(state: State, domain: str) -> int:
 
 def key_holder_domain(state: State, domain: str) -> str:
     """Returns the domain of the controller that creates the key of `domain`. Empty: it is not known."""
-    return state.authority.domain_served_by(delivering_controller(state.authority, domain)) or ""
+    controller = delivering_controller(state.authority, domain)
+    return (controller and state.authority.domain_served_by(controller)) or ""
 
 
 def replaced_key_names(state: State, domain: str) -> set[str]:

@@ -314,6 +314,34 @@ def test_a_new_ca_of_a_child_is_signed_only_after_the_confirmation(fleet: Fleet)
     root.ctl("pki rotation switch zone")
 
 
+def test_a_site_moves_below_a_restored_controller_only_after_the_confirmation(fleet: Fleet) -> None:
+    root = fleet.root
+    fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
+    root.restore(root.back_up())
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    move = "federation move zone --below global --as moved"
+
+    root.ctl(move, "--wait-timeout=5s", code=ExitCode.TIMEOUT)
+    assert "is in recovery mode" in root.ctl("get move zone -o json").out
+
+    root.confirm_membership()
+    assert "zone is below global now" in root.ctl(move).out
+
+
+def test_node_certificates_are_still_renewed(fleet: Fleet) -> None:
+    root, node = fleet.root, fleet.add_node("n1")
+    fleet.add_controller("zone").stop()
+    root.restore(root.back_up())
+
+    node.stop()
+    fleet.clock.block(seconds=22 * 3600)
+    node.start()
+    fleet.advance(seconds=10)
+
+    assert is_recovering(root)
+    assert audit_entries(root, "certificate.renewed")
+
+
 def test_a_refilled_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> None:
     root, _ = fleet.root, fleet.add_controller("zone")
     backup = root.back_up()

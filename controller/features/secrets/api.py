@@ -49,7 +49,8 @@ class SecretService(Part):
                 domain=domain,
             )
         recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
-        if recovery.recovering_since_ms(state, key_holder_domain(state, domain)) is not None:
+        holder = key_holder_domain(state, domain)
+        if controller and recovery.recovering_since_ms(state, holder) is not None:
             raise recovery.rejection(controller, "accept new domain secrets")
         key = present_key(state, domain)
         if key is None:
