@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import os
 import pwd
@@ -39,6 +40,7 @@ from souverix.diagnosis.service import Service, why_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
+from souverix.join.token import Token
 from souverix.pkcs11.keys import (
     ensure_authority_key,
 )
@@ -63,6 +65,8 @@ DEBIAN_ETCD_SERVICE = Path("/etc/systemd/system/multi-user.target.wants/etcd.ser
 
 #: The units of the packages take settings and variables from such files. That of the agent runs as root.
 _READ_BY_UNITS = (".toml", ".env")
+
+_TOKEN_DIGEST_FILE = "join-token.sha256"  # noqa: S105 a file name
 
 #: Pause between two questions while a command waits, in seconds.
 PAUSE_S = 0.5
@@ -245,6 +249,17 @@ class Installation:
         with as_service():
             self.unfinished.mkdir(mode=0o700, exist_ok=True)
 
+    def record_token(self, token: Token) -> None:
+        """Stores a digest of the join token, by which `was_joined_with` recognizes a repeated command."""
+        with as_service():
+            write_file(self.data_dir / _TOKEN_DIGEST_FILE, _digest_of(token), private=True)
+
+    def was_joined_with(self, token: Token) -> bool:
+        """Tells whether this host was installed with `token`."""
+        file = self.data_dir / _TOKEN_DIGEST_FILE
+        with as_service():
+            return file.exists() and file.read_bytes() == _digest_of(token)
+
     def key_in_pkcs11(self) -> TlsKey | None:
         """Returns the authority's key, as the service will reach it. None if it shall be in a file."""
         if self.authority_key is None:
@@ -371,6 +386,10 @@ class Installation:
         # A host's own name often resolves to loopback there, and behind NAT it does not have the address that others
         # dial.
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
+
+
+def _digest_of(token: Token) -> bytes:
+    return hashlib.sha256(token.secret.encode()).hexdigest().encode()
 
 
 def service_user_id() -> int | None:

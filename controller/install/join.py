@@ -21,7 +21,10 @@ from controller.install.host import (
 from controller.install.replica import join_as_replica
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
+from controller.replica.continuity import IncarnationFile
 from controller.scheduling.steady_clock import utc_now
+from controller.sync.pending_grants import admit_command
+from federation.events.identifiers import controller_id_of
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import MAX_ANSWER_BYTES, ask_parent, grant_in, request_text
 from souverix.join.errors import JoinRefused, JoinUnavailable
@@ -73,6 +76,8 @@ def join_command(
     The keys are made here, and never leave this host. The parent must prove its identity before it gets the token. If
     the command was interrupted, repeat it.
 
+    With a replacement token, this host takes over an existing domain whose controller and backups are lost.
+
     With a token for a replica, this host becomes a further replica of the token's controller. It gets the settings, the
     keys and the data of that controller.
 
@@ -101,6 +106,7 @@ def join_command(
         if not _has_joined(installation, given):
             log = installation.preflight()
             installation.begin()
+            installation.record_token(given)
             signer, key = _pending_keys(installation)
             with as_service():
                 signed = new_request(key)
@@ -117,7 +123,11 @@ def join_command(
                 else asyncio.run(ask_parent(given, request, installation.wait_s))
             )
             installation.write_keys(signer, *trust_in(grant, given, key))
+            if grant.HasField("replacement"):
+                _start_replacement(installation, grant.replacement, by_file=answer is not None)
             _write_settings(installation, grant, log, admins, by_file=answer is not None)
+        elif not installation.was_joined_with(given):
+            raise _already_joined(installation, given)
         installation.finish()
         say(f"{installation.domain} has joined below {given.domain}: {installation.settings_file}")
         if installation.start() and answer is None:
@@ -135,6 +145,44 @@ def _has_joined(installation: Installation, token: Token) -> bool:
         and credentials.current.path == (*token.details.path, installation.domain)
         and Pinned.by(token).fingerprint in map(fingerprint, credentials.current.roots)
     )
+
+
+def _already_joined(installation: Installation, token: Token) -> JoinRefused:
+    """Returns the error for a new token on a joined host. Using the token would discard unsynced writes."""
+    admit = admit_command(controller_id_of(installation.domain))
+    return JoinRefused(
+        f"this host is already the controller of {installation.domain}, so the token was not used.\n"
+        f"If {token.domain} lost it in a restore, keep this controller running, and run this at {token.domain}: "
+        f"{admit}\n"
+        f"To discard this host's keys and data instead, stop the controller, move {installation.settings_file} and "
+        f"{installation.data_dir} away, and repeat this command."
+    )
+
+
+def _start_replacement(
+    installation: Installation, replacement: join_pb2.Replacement, *, by_file: bool
+) -> None:
+    """Stores the incarnation for which the new key is valid, and tells the operator what was lost."""
+    with as_service():
+        IncarnationFile(installation.data_dir).store(replacement.incarnation)
+    say(
+        f"the old keys and CA of {installation.domain} are revoked; users who enrolled there need new tokens"
+    )
+    for heading, listed in (
+        ("secrets that must be set again", replacement.lost_secrets),
+        ("nodes that must re-enroll with a new token", replacement.nodes_to_enroll),
+        (
+            "nodes that recover their certificates once they reach this host",
+            replacement.recoverable_nodes,
+        ),
+    ):
+        say(f"{heading}: {listed.total}")
+        for name in listed.names:
+            say(f"  {name}")
+        if omitted := listed.total - len(listed.names):
+            say(f"  and {omitted} more")
+    if by_file:
+        say("if this domain syncs by bundles, export the first one at the parent with --full")
 
 
 def _pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:

@@ -90,6 +90,7 @@ def join_as_replica(
         installation.check_host()
         log = _checked_log_settings(token, installation, member_port)
         installation.begin()
+        installation.record_token(token)
         with as_service():
             key = _pending_key(installation.unfinished)
         request = join_pb2.JoinReplicaRequest(
@@ -115,6 +116,12 @@ def join_as_replica(
                 _install(reader, token, installation, log, carried_to)
             except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRefused(f"the answer cannot be installed: {error}") from error
+    elif not installation.was_joined_with(token):
+        raise JoinRefused(
+            f"this host is already replica {token.details.name} of {token.domain}, so the token was not used. To join "
+            f"again, stop the controller, move {installation.settings_file} and {installation.data_dir} away, and "
+            "repeat this command"
+        )
     installation.finish()
     say(f"replica {token.details.name} of {token.domain} has joined: {installation.settings_file}")
     installation.start()

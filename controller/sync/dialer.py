@@ -56,8 +56,8 @@ MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 #: Pause in seconds before the next try to open a session with a renewed certificate.
 CHANGE_OVER_RETRY_S = 15.0
 
-#: Timeout for presenting the grant, in seconds. The largest one takes about a minute at 9.6 kbit/s.
-PRESENT_GRANT_TIMEOUT_S = 90.0
+#: Timeout for presenting the grant, in seconds. The largest one takes almost five minutes at 9.6 kbit/s.
+PRESENT_GRANT_TIMEOUT_S = 300.0
 
 #: With TLS, the parent rejects the certificate before there is a session that could say goodbye.
 _GOODBYE_REASONS: dict[str, sync_pb2.GoodbyeReason] = {

@@ -24,14 +24,15 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import State
 from federation.sync.fork_search import Reading, run_with
 from federation.sync.name_claims import serves_another
+from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Head, Receipt, check_shape
 from federation.writes.run_verification import verify_run
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 
-#: Limits of a grant. It is one run of about 2 KiB, unless the child's key or CA was replaced after it joined.
+#: Limits of a grant. Usually it is one run of about 2 KiB, but sync may have joined that run with later events.
 MAX_GRANT_RUNS = 64
-MAX_GRANT_BYTES = 64 * 1024
+MAX_GRANT_BYTES = MAX_JOINED_BYTES + 64 * 1024
 
 
 class GrantRejected(WrongState):
@@ -173,5 +174,5 @@ def _is_name_reused(state: State, grant: Grant) -> bool:
     """Tells whether the log has a different declaration of the grant's domain or controller."""
     is_known = grant.domain in state.authority.records
     return serves_another(state, grant.controller, grant.domain) or (
-        is_known and not _is_held(state, grant.runs[0])
+        is_known and not state.received(stream_from_message(grant.runs[0].stream))
     )

@@ -61,12 +61,15 @@ def streams_below(state: State, controller: str, domain: str) -> list[StreamId]:
 
 
 def position_now(stream_state: StreamState) -> Position:
-    """Returns how far a stream is valid here: up to its end, or up to the first waiting run."""
+    """Returns how far a stream is valid here: up to its end, its first waiting run, or an earlier revocation.
+
+    In the last case the chain hash is empty, and `seal_of` copies it from that revocation.
+    """
     if stream_state.waiting:
         first = stream_state.waiting[0]
         return first.first_sequence - 1, first.follows
     if stream_state.applied < stream_state.received:
-        return 0, b""
+        return stream_state.applied, b""
     return stream_state.received, stream_state.chain_hash
 
 
@@ -91,12 +94,14 @@ def seal_of(
     )
     for stream, (last, chain_hash) in sorted(positions.items()):
         if last > 0:
+            limit = state.limit(stream)
+            earlier_hash = limit.chain_hash if limit and limit.last == last else b""
             sealed.streams.add(
                 domain=stream.domain,
                 incarnation=stream.origin.incarnation,
                 lane=int(stream.lane),
                 last_sequence=last,
-                chain_hash=chain_hash,
+                chain_hash=chain_hash or earlier_hash,
             )
     return sealed
 

@@ -84,11 +84,17 @@ async def _serve_relay(settings_file: Path) -> None:
 class Controller(Host):
     """The host of one domain's controller. Its `name` is the domain ID. Users reach it even during a partition."""
 
-    def __init__(self, fleet: Fleet, domain: str, parent: Controller | None) -> None:
+    def __init__(
+        self, fleet: Fleet, domain: str, parent: Controller | None, *, host: str = ""
+    ) -> None:
         self._fleet = fleet
         self._port, self._enrollment_port = next(PORTS), next(PORTS)
         super().__init__(
-            domain, fleet.directory / domain, _serve_controller, parent, f"{LOOPBACK}:{self._port}"
+            domain,
+            fleet.directory / (host or domain),
+            _serve_controller,
+            parent,
+            f"{LOOPBACK}:{self._port}",
         )
         self.id = f"{domain}-control"
         self.enrollment_address = f"{LOOPBACK}:{self._enrollment_port}"
@@ -184,6 +190,17 @@ class Controller(Host):
         """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
         return str(self.ctl("create", "token", self.name, *options, "-o", "json").json["fullToken"])
 
+    def join_by_files(self, token: str) -> None:
+        """Joins without a network, and issues a certificate to the local administrator."""
+        assert isinstance(self.upstream, Controller)
+        directory = Path(tempfile.mkdtemp(prefix="join-", dir=self._fleet.directory))
+        request, answer = directory / "request", directory / "answer"
+        self.install("join", token, "--request-out", request)
+        self.upstream.ctl("pki", "admit", request, "--out", answer)
+        self.install("join", token, "--answer", answer, "--admin", self.admin)
+        credentials = self._fleet.credentials_of(self.admin)
+        self.run("issue-user", self.admin, "--config", self.settings_file, "--out", credentials)
+
     def back_up(self) -> Path:
         """Runs `souverixctl backup create`, and returns the backup file."""
         file = Path(tempfile.mkdtemp(prefix="backup-", dir=self._fleet.directory)) / "backup.age"
@@ -269,21 +286,7 @@ class Fleet:
         parent = parent or self.root
         zone = Controller(self, domain, parent)
         zone.admin = f"{domain}-admin"
-        token = parent.create_token("--child", domain, "--level", "autonomous")
-        request, answer = (
-            self.directory / f"{domain}.{suffix}" for suffix in ("request", "answer")
-        )
-        zone.install("join", token, "--request-out", request)
-        parent.ctl("pki", "admit", request, "--out", answer)
-        zone.install("join", token, "--answer", answer, "--admin", zone.admin)
-        zone.run(
-            "issue-user",
-            zone.admin,
-            "--config",
-            zone.settings_file,
-            "--out",
-            self.credentials_of(zone.admin),
-        )
+        zone.join_by_files(parent.create_token("--child", domain, "--level", "autonomous"))
         self.partition(zone)
         self.launch(zone)
         return zone

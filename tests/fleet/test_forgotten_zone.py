@@ -23,6 +23,6 @@ def test_both_sides_report_a_forgotten_zone_and_it_stays_locked_out(fleet: Fleet
 
     [at_root], [at_zone] = root.attention("CHILD_UNKNOWN"), zone.attention("UNKNOWN_TO_PARENT")
     assert ADMIT in at_root.next_step
-    assert ADMIT in at_zone.reason
+    assert ADMIT in at_zone.cause
     assert ADMIT in only_peer(zone).last_error
     assert "zone" not in root.ctl("get domains").out

@@ -52,7 +52,7 @@ def install(host: Host) -> None:
             host.run_always(listener)
             host.on_serving(listener.open)
             host.on_stop(listener.stop)
-    tokens = JoinTokenMethods(replica, issuer, waiting.get)
+    tokens = JoinTokenMethods(replica, issuer, waiting.get, host.links.grants)
     user_renewal = UserRenewal(replica, authenticator, renewals)
     host.serve(enrollment_pb2, tokens, EnrollmentMethods(replica, issuer), user_renewal)
     renewal = RenewalService(host.config.controller.domain, issuer, authenticator, renewals)

@@ -16,6 +16,7 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.children import check_can_delegate
 from controller.features.enrollment.makers import is_orphaned, role_for
+from controller.features.enrollment.replacement import why_not_replaceable
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import OpenCounts
@@ -39,6 +40,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.pending_grants import PendingGrants, admit_command
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import controller_id_of
@@ -112,10 +114,15 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, JOIN_TOKEN, deletable=False)
 
     def __init__(
-        self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], OpenCounts]
+        self,
+        replica: Replica,
+        issuer: Issuer | None,
+        waiting: Callable[[], OpenCounts],
+        grants: PendingGrants,
     ) -> None:
         super().__init__(replica, issuer)
         self._open_counts = waiting
+        self._grants = grants
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates a token. The secret is generated here and not stored. Raises `NotFound` for an unknown domain."""
@@ -130,7 +137,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             raise NotFound(f"domain {domain} is not known here", domain=domain)
         if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
             # Before the call is forwarded: a controller above knows more domains than the parent does.
-            self._check_is_free(spec.name, domain)
+            self._check_child_id(spec, domain)
         elif spec.node:
             check_not_retired(self._state, f"nodes/{spec.node}", domain)
         directory = ReplicaDirectory(self._replica)
@@ -251,9 +258,24 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Tells whether a list shows a token."""
         return not request.states or resource.state in request.states
 
-    def _check_is_free(self, child: str, parent: str) -> None:
-        if reason := why_taken(self._state, child, controller_id_of(child), parent):
-            raise AlreadyExists(reason, subject=f"domains/{child}", next_step=NEW_ID)
+    def _check_child_id(self, spec: enrollment_pb2.JoinTokenSpec, parent: str) -> None:
+        """Raises `AlreadyExists` if a new child's id is taken, and `WrongState` if a child cannot be replaced."""
+        child, controller = spec.name, controller_id_of(spec.name)
+        subject, why_not = f"domains/{child}", why_not_replaceable(self._state, child, parent)
+        if parent == self._own_domain and controller in self._grants.pending():
+            raise AlreadyExists(
+                f"domain {child} is a member whose grant this controller lost in a restore",
+                subject=subject,
+                next_step=f"admit it with all its data: {admit_command(controller)}",
+            )
+        if spec.replace:
+            if why_not:
+                raise WrongState(why_not, subject=subject)
+        elif reason := why_taken(self._state, child, controller, parent):
+            rebuild = (
+                f"{NEW_ID}. If {child} has lost its host and its backups, rebuild it with --replace"
+            )
+            raise AlreadyExists(reason, subject=subject, next_step=NEW_ID if why_not else rebuild)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._open_counts().open_tokens(domain, now_ms)
@@ -332,6 +354,12 @@ def _check_child(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(controller_id_of(spec.name), "spec.name")
     if spec.level and spec.level not in DOMAIN_KINDS:
         raise InvalidField("spec.level", "is regional, local or autonomous")
+    if spec.replace and spec.level:
+        raise InvalidField(
+            "spec.level", "does not apply to a replacement: the domain keeps its level"
+        )
+    if spec.replace and not spec.reason:
+        raise InvalidField("spec.reason", "is required for a replacement, for the audit log")
 
 
 def _check_user(spec: enrollment_pb2.JoinTokenSpec) -> None:
@@ -351,7 +379,7 @@ _MACHINES = (_check_machines, ("node", "needs_approval", "max_uses", "node_spec"
 _SPECS: dict[int, tuple[Callable[[enrollment_pb2.JoinTokenSpec], None], tuple[str, ...]]] = {
     enrollment_pb2.ENROLLMENT_KIND_NODE: _MACHINES,
     enrollment_pb2.ENROLLMENT_KIND_RELAY: _MACHINES,
-    enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child, ("name", "level")),
+    enrollment_pb2.ENROLLMENT_KIND_CONTROLLER: (_check_child, ("name", "level", "replace")),
     enrollment_pb2.ENROLLMENT_KIND_USER: (_check_user, ("name",)),
     enrollment_pb2.ENROLLMENT_KIND_REPLICA: (_check_replica, ("name",)),
 }

@@ -1,4 +1,4 @@
-"""Admits the controller of a new domain: one commit uses its token, creates the domain, and trusts its keys."""
+"""Admits a child controller: one commit uses its token, creates its domain if that is new, and trusts its keys."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.renewal import key_in
 from controller.fleet import recovery
+from controller.features.enrollment.replacement import draft_replacement, report_losses
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
@@ -21,7 +22,7 @@ from controller.replica.children import child_declaration, children_of, why_take
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
-from federation.events.aspects import JOIN_TOKEN
+from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import controller_id_of
 from federation.writes.domains import declare_child
@@ -68,7 +69,8 @@ class ChildAdmission:
 
         journal = self._replica.journal()
         # Before the directory is read for a stranger.
-        tokens.required_record(self._replica.state, presented, self._own_domain, _KIND)
+        spec = tokens.required_record(self._replica.state, presented, self._own_domain, _KIND).spec
+        replacement = await report_losses(self._replica, spec.name) if spec.replace else None
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
         bundle = self._authenticator.trust_bundle()
@@ -90,13 +92,18 @@ class ChildAdmission:
                 proposal, presented, self._own_domain, _KIND, key_hash, proposal.wall_ms
             )
             if is_repeat:
-                self._check_is_child(record)
+                self._check_is_child(record, request.signing_key)
             else:
-                self._declare(proposal, presented, record, key, request.signing_key, source)
+                self._use_token(proposal, presented, record, key, request.signing_key, source)
+            if replacement is not None:
+                subject = f"controllers/{controller_id_of(spec.name)}"
+                granted = KEY_GRANT.require(proposal, spec.name, subject)
+                replacement.incarnation = granted.first_incarnation
             # Signed before the commit, so that a failure does not use the token up.
             authority = self._issuer.authority()
             chain = [record.certificate, *map(to_der, authority.certificates)]
-            return self._issuer.signed(signed, grant_with(certificates=chain), authority.key)
+            grant = grant_with(certificates=chain, replacement=replacement)
+            return self._issuer.signed(signed, grant, authority.key)
 
         return (await self._issuer.submit(journal.submit, decide)).value
 
@@ -109,8 +116,8 @@ class ChildAdmission:
         driver = self._links.syncing().get(controller_id_of(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
-    def _check_is_child(self, record: tokens.Record) -> None:
-        """Raises `EnrollmentRefused` if the domain of a used token is gone."""
+    def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
+        """Raises `EnrollmentRefused` if the domain of a used token is gone, or its key is revoked."""
         state, domain = self._replica.state, record.used_by
         if domain not in children_of(self._replica.config, state).values():
             raise EnrollmentRefused(
@@ -118,8 +125,15 @@ class ChildAdmission:
                 f"the token has created domain {domain}, which is retired or deleted now",
                 domain=domain,
             )
+        controller = controller_id_of(domain)
+        if state.keys.is_revoked(controller, domain, key_id_of(signing_key), state.authority):
+            raise EnrollmentRefused(
+                "JOIN_TOKEN_USED",
+                f"the token has admitted {controller}, which was revoked or replaced since",
+                domain=domain,
+            )
 
-    def _declare(
+    def _use_token(
         self,
         proposal: Proposal,
         presented: tokens.PresentedToken,
@@ -128,33 +142,27 @@ class ChildAdmission:
         signing_key: bytes,
         source: str,
     ) -> None:
-        """Drafts the use of the token, the domain and the audit entry. Raises `EnrollmentRefused`."""
-        state, domain = proposal.state, record.spec.name
+        """Drafts the use of the token, the child's facts and the audit entry. Raises `EnrollmentRefused`."""
+        spec, domain, issuer = record.spec, record.spec.name, self._issuer
         controller, principal = controller_id_of(domain), f"token:{presented.id}"
-        reason = why_taken(state, domain, controller, self._own_domain)
-        if reason or proposal.siblings(authority_key(domain)):
-            raise EnrollmentRefused(
-                "ENROLLMENT_NAME_TAKEN",
-                f"{reason or f'domain {domain} is being created'}; ask for a token with another id",
-                domain=domain,
-            )
-        issuer = self._issuer
         certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
         record.certificate = to_der(certificate)
-        write = partial(proposal.write, principal=principal)
-        write(self._own_domain, presented.subject, JOIN_TOKEN, record)
-        declaration = child_declaration(
-            domain,
-            self._own_domain,
-            signing_key,
-            record.spec.level,
-            record.spec.reason or "joined with a token",
-        )
-        term = state.authority.term_of(self._own_domain)
-        declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
+        proposal.write(self._own_domain, presented.subject, JOIN_TOKEN, record, principal=principal)
+        if spec.replace:
+            draft_replacement(
+                proposal,
+                domain,
+                signing_key,
+                certificate,
+                token_id=presented.id,
+                reason=spec.reason,
+            )
+        else:
+            self._declare(proposal, record, signing_key, principal)
         audit = audit_pb2.AuditRecord(
             principal=principal,
-            action="controller.joined",
+            action="controller.replaced" if spec.replace else "controller.joined",
+            justification=spec.reason,
             resource=f"domains/{domain}",
             source=source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
@@ -165,6 +173,30 @@ class ChildAdmission:
             },
         )
         write_audit(proposal, audit, domain=self._own_domain)
+
+    def _declare(
+        self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str
+    ) -> None:
+        """Drafts the new domain. Raises `EnrollmentRefused` if its id is taken."""
+        state, domain = proposal.state, record.spec.name
+        reason = why_taken(state, domain, controller_id_of(domain), self._own_domain)
+        if reason or proposal.siblings(authority_key(domain)):
+            raise EnrollmentRefused(
+                "ENROLLMENT_NAME_TAKEN",
+                f"{reason or f'domain {domain} is being created'}; ask for a token with another id, or for a "
+                "replacement token (--replace) if this host rebuilds that domain",
+                domain=domain,
+            )
+        declaration = child_declaration(
+            domain,
+            self._own_domain,
+            signing_key,
+            record.spec.level,
+            record.spec.reason or "joined with a token",
+        )
+        write = partial(proposal.write, principal=principal)
+        term = state.authority.term_of(self._own_domain)
+        declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
 
 
 def _issue_child(

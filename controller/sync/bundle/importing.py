@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import islice
@@ -343,8 +343,9 @@ class Importer:
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
                 await self._store_blobs(content, scope)
-                for runs in _batches(content.runs):
-                    if len(in_flight) >= MAX_PROPOSALS_IN_FLIGHT:
+                for runs in _batches(content.runs, self._awaits_key):
+                    limit = 1 if self._awaits_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
+                    while len(in_flight) >= limit:
                         await self._settle_first(in_flight, result)
                     propose = self._propose(scope, second_pass, runs)
                     in_flight.append(asyncio.create_task(propose))
@@ -356,6 +357,14 @@ class Importer:
         finally:
             # The journal writes what it has received, even if nobody waits for the result.
             await run_uninterrupted(_settle(in_flight, result))
+
+    def _awaits_key(self, run: event_pb2.Run) -> bool:
+        """Tells whether this controller wrote a run with a key that its log has lost.
+
+        Such a run is accepted only after the earlier runs, which introduce the key, are committed.
+        """
+        state, writer = self._replica.state, run.stream.controller
+        return writer == state.controller and not state.keys.knows(writer, run.seal.key_id)
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]
@@ -463,13 +472,15 @@ def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
         raise BundleRefused(Reason.MALFORMED, str(error)) from error
 
 
-def _batches(runs: Iterable[event_pb2.Run]) -> Iterator[list[event_pb2.Run]]:
+def _batches(
+    runs: Iterable[event_pb2.Run], starts_batch: Callable[[event_pb2.Run], bool]
+) -> Iterator[list[event_pb2.Run]]:
     """Groups consecutive runs that are proposed together."""
     batch: list[event_pb2.Run] = []
     size = 0
     for run in runs:
         run_bytes = run.ByteSize()
-        if batch and size + run_bytes > PROPOSED_BYTES:
+        if batch and (size + run_bytes > PROPOSED_BYTES or starts_batch(run)):
             yield batch
             batch, size = [], 0
         batch.append(run)

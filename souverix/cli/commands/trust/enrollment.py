@@ -100,6 +100,8 @@ ENROLLMENTS = Resource(
 
 def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     kind = plain(enum_field_name(spec, "kind"))
+    if spec.replace:
+        kind = f"replacement {kind}"
     if spec.max_uses > 1:
         return f"{spec.max_uses} {kind}s"
     return f"{kind} {name}" if (name := spec.node or spec.name) else f"any {kind}"
@@ -120,6 +122,11 @@ def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 @option("--needs-approval", "An operator must approve each machine.")
 @combined(*NODES.spec_options)
 @option("--child ID", "The token is for the controller of a new domain with this id, below DOMAIN.")
+@option(
+    "--replace",
+    "With --child: rebuild an existing domain whose controller and backups are lost. Using the token revokes the old "
+    "controller's keys and CA.",
+)
 @option(
     "--level",
     "With --child: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
@@ -159,6 +166,7 @@ def create_token(session: Session, out: Path | None, relay: bool, **given: Any) 
     souverixctl create token zone-1 --node edge-7 --out edge-7.token
     souverixctl create token zone-1 --uses 50 --valid-for 2h --tag kiosk --label site=harbour
     souverixctl create token global --child region-a --level regional
+    souverixctl create token global --child zone-1 --replace --reason "host destroyed"
     souverixctl create token zone-1 --replica r2
     souverixctl create token global --user bob
     """

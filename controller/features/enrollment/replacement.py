@@ -1,0 +1,134 @@
+"""Replaces the controller of a child domain that has lost its host and its backups.
+
+The domain and its controller keep their ids. One commit revokes the old signing keys and withdraws the old CAs, and
+trusts the new host's instead. Every event that reached this controller stays valid. The new host starts with an empty
+log under the next incarnation, and gets that history by ordinary sync.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from copy import deepcopy
+
+from cryptography import x509
+
+from controller.fleet.enrollment.enrollments import certificate_of
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.facts import exists
+from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_key, trust_of
+from controller.fleet.twin.domain import is_known
+from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
+from controller.fleet.declared_secrets import secrets_in_domain
+from controller.replica.replica import Replica
+from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.chain import key_id_of
+from federation.events.identifiers import controller_id_of
+from federation.state.scan import Scan
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import new_key, position_now, seal_of, streams_below
+from souverix.agent.v1 import join_pb2
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.trust.certificates import key_hash_of, to_der
+from souverix.v1 import rotation_pb2
+
+#: Size limit of each list in the report, so that the answer stays below `souverix.join.child.MAX_ANSWER_BYTES`.
+MAX_LIST_BYTES = 8 * 1024
+
+
+def why_not_replaceable(state: State, domain: str, parent: str) -> str:
+    """Returns why the controller of `parent` cannot replace that of `domain`, or an empty string if it can."""
+    table = state.authority
+    record = table.record_of(domain)
+    is_child = record is not None and record.parent == parent
+    if is_child and domain in table.retired:
+        return f"domain {domain} is retired, and ids are never used again"
+    if record is None or not is_child or not is_known(state, domain):
+        return f"{parent} has no child domain {domain}"
+    if record.controller != controller_id_of(domain):
+        return f"domain {domain} has no controller named {controller_id_of(domain)}"
+    if not table.is_decided_by(issuer := table.records[parent].controller, parent):
+        return f"only the master-of-record of {parent} may revoke keys; transfer {parent} to {issuer} first"
+    return ""
+
+
+def draft_replacement(
+    proposal: Proposal,
+    domain: str,
+    signing_key: bytes,
+    ca: x509.Certificate,
+    *,
+    token_id: str,
+    reason: str,
+) -> None:
+    """Drafts the change to a new `signing_key` and `ca` for the controller of `domain`. Raises `EnrollmentRefused`."""
+    state, controller = proposal.state, controller_id_of(domain)
+    if why := why_not_replaceable(state, domain, proposal.identity.domain):
+        raise EnrollmentRefused("REPLACEMENT_REJECTED", why, domain=domain)
+    trust = trust_of(proposal, domain) or DomainTrust.of(CertificateAuthority(domain=domain))
+    old_cas = (*map(key_hash_of, trust.certificates), *trust.withdrawn)
+    if state.keys.knows(controller, key_id_of(signing_key)) or key_hash_of(ca) in old_cas:
+        raise EnrollmentRefused(
+            "REPLACEMENT_REJECTED",
+            f"{controller} has used one of these keys before; join with an empty data directory, and with a new "
+            "--authority-key if you use one",
+            domain=domain,
+        )
+    streams = streams_below(state, controller, domain)
+    positions = {stream: position_now(state.streams[stream]) for stream in streams}
+    sealed = seal_of(state, controller, domain, positions, reason)
+    grant = new_key(state, controller, domain, signing_key, sealed.incarnation + 1)
+    grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
+    subject, principal = f"controllers/{controller}", f"token:{token_id}"
+    proposal.write(domain, subject, STREAM_SEALED, sealed, principal=principal)
+    proposal.write(domain, subject, KEY_GRANT, grant, principal=principal)
+    fact = _with_only(trust, ca, token_id, proposal.wall_ms)
+    proposal.write(*trust_key(domain), fact, principal=principal)
+
+
+def _with_only(
+    trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int
+) -> CertificateAuthority:
+    """Returns the domain's CAs as after a finished rotation to `ca`, which nodes and children know how to follow."""
+    fact = deepcopy(trust.fact)
+    fact.certificates[:] = [to_der(ca)]
+    for certificate in trust.certificates:
+        if not trust.is_withdrawn(certificate):
+            fact.withdrawn.add(certificate=to_der(certificate))
+    for each in fact.withdrawn:
+        if not each.HasField("withdraw_time"):
+            each.withdraw_time.FromMilliseconds(now_ms)
+    del fact.withdrawn[:-MAX_WITHDRAWN]
+    finished = rotation_pb2.ROTATION_PHASE_FINISHED
+    fact.rotation.CopyFrom(rotation_pb2.RotationState(id=rotation_id, phase=finished, signed=True))
+    fact.rotation.start_time.FromMilliseconds(now_ms)
+    return fact
+
+
+async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
+    """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
+    state, report = replica.state, join_pb2.Replacement()
+    served = state.authority.domains_represented_by(controller_id_of(domain))
+    for each in state.authority.subtree_of(domain):
+        for secret in secrets_in_domain(state, each):
+            if secret.key.partition("/")[0] in served:
+                _add(report.lost_secrets, f"{secret.resource}: {secret.field}")
+        await asyncio.sleep(0)
+    for each in sorted(served):
+        for subject in sorted(state.subjects_of(each, "nodes")):
+            await asyncio.sleep(0)
+            facts, node = Scan(state), subject.removeprefix("nodes/")
+            if not exists(facts, each, subject):
+                continue
+            if is_bound_to_certificate(facts, replica.revocations, each, node):
+                _add(report.recoverable_nodes, node)
+            elif pinned_key(facts, each, node) or certificate_of(facts, domain, node):
+                _add(report.nodes_to_enroll, node)
+    return report
+
+
+def _add(names: join_pb2.NameList, name: str) -> None:
+    is_complete = names.total == len(names.names)
+    if is_complete and names.ByteSize() + len(name.encode()) <= MAX_LIST_BYTES:
+        names.names.append(name)
+    names.total += 1

@@ -1,0 +1,197 @@
+"""A zone that has lost its host and its backups is rebuilt from its parent, under its old name."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from datetime import UTC, datetime
+
+from souverix.node.main import main as souverix_node
+from souverix.v1 import controller_pb2
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import (
+    assert_log_verifies,
+    audit_entries,
+    create_policy,
+    only_peer,
+    policies,
+    stream_heads,
+)
+from tests.fleet.runtime import run_command
+
+
+def parent_of(zone: Controller) -> Controller:
+    assert isinstance(zone.upstream, Controller)
+    return zone.upstream
+
+
+def replacement_token(zone: Controller) -> str:
+    return parent_of(zone).create_token("--child", zone.name, "--replace", "--reason", "flood")
+
+
+def destroy(zone: Controller) -> None:
+    zone.stop()
+    shutil.rmtree(zone.directory)
+
+
+def rebuild(fleet: Fleet, zone: Controller) -> str:
+    """Rebuilds a zone on an empty host with the same address. Returns what `join` printed."""
+    destroy(zone)
+    output = zone.install("join", replacement_token(zone)).err
+    zone.start()
+    fleet.advance(seconds=10)
+    return output
+
+
+def assert_in_sync(zone: Controller, *expected_policies: str) -> None:
+    parent = parent_of(zone)
+    heads = stream_heads(parent, zone.name, audit=False)
+    for controller in (parent, zone):
+        assert policies(controller, zone.name).keys() == set(expected_policies)
+        assert stream_heads(controller, zone.name, audit=False) == heads
+        assert not controller.attention("STREAM_QUARANTINED")
+        assert_log_verifies(controller)
+
+
+def test_a_rebuilt_zone_keeps_its_history_and_the_old_host_is_locked_out(fleet: Fleet) -> None:
+    root, old = fleet.root, fleet.add_controller("zone")
+    create_policy(old, "zone/history", durable_at="global")
+    token = replacement_token(old)
+    create_policy(old, "zone/last", durable_at="global")
+    new = Controller(fleet, "zone", root, host="new-host")
+
+    assert "the token was not used" in old.install("join", token, code=1).err
+    new.install("join", token)
+    fleet.launch(new)
+    create_policy(old, "zone/stolen")
+    create_policy(root, "global/confidential")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    create_policy(new, "zone/new", durable_at="global")
+
+    assert_in_sync(new, "history", "last", "new")
+    assert len(audit_entries(new, "CreatePolicy", "zone")) == 3
+    [entry] = audit_entries(root, "controller.replaced")
+    assert (entry.record.resource, entry.record.justification) == ("domains/zone", "flood")
+    assert only_peer(old).state == controller_pb2.PEER_STATE_DISCONNECTED
+    assert "withdrawn" in only_peer(old).last_error
+    assert not policies(old, "global")
+    assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=2).err
+
+
+def test_only_an_explicit_token_replaces_and_never_a_retired_zone(fleet: Fleet) -> None:
+    root = fleet.root
+    ordinary = root.create_token("--child", "zone")
+    replace = "create token global --child zone --replace --reason flood"
+    assert "has no child domain zone" in root.ctl(replace, code=4).err
+    zone = fleet.add_controller("zone")
+    destroy(zone)
+
+    assert "--replace" in root.ctl("create token global --child zone", code=4).err
+    assert "--replace" in zone.install("join", ordinary, code=1).err
+
+    token = replacement_token(zone)
+    root.ctl("federation retire zone --reason closed --yes --force")
+    assert "is retired" in zone.install("join", token, code=1).err
+    assert "is retired" in root.ctl(replace, code=4).err
+
+
+def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("set domain global --drift-correction correct")
+    pinned = fleet.add_node("pinned", zone, "--tag", "kiosk")
+    revoked = fleet.add_node("revoked", zone, "--tag", "till")
+    revoked.stop()
+    zone.ctl("pki revoke node:revoked --domain zone --reason lost")
+    root.ctl("create policy global/base --yes --secret token=-", stdin="inherited")
+    root.ctl("create policy zone/db --yes --secret password=-", stdin="lost")
+    fleet.advance(seconds=5)
+
+    output = rebuild(fleet, zone)
+
+    assert "set again: 1\n  domains/zone/policies/db: password\n" in output
+    assert "re-enroll with a new token: 1\n  revoked\n" in output
+    assert "once they reach this host: 1\n  pinned\n" in output
+    files = ("--config", revoked.settings_file, "--state-dir", revoked.data_dir)
+    run_command(
+        souverix_node, ("join", zone.create_token("--node", "revoked"), "--replace", *files)
+    )
+    revoked.start()
+    root.ctl("set policy zone/db --yes --secret password=-", stdin="renewed")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert root.ctl("get nodes").out.count("LIVE") == 2
+    for node, tag in ((pinned, "kiosk"), (revoked, "till")):
+        assert root.node(node.name).spec.tags == [tag]
+        config = json.loads((node.data_dir / "config/default.json").read_text())
+        assert config == {"token": "inherited", "password": "renewed"}
+
+
+def test_a_zone_in_a_region_is_rebuilt_twice_after_rotations(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+
+    # The second host is lost in the middle of a CA rotation.
+    for name, steps in (("first", ("start", "switch", "finish")), ("second", ("start",))):
+        for controller in (region, zone):
+            controller.ctl("federation rotate-key")
+        for step in steps:
+            region.ctl("pki rotation", step, "zone")
+            fleet.advance(seconds=5)
+        create_policy(zone, f"zone/{name}", durable_at="global")
+        rebuild(fleet, zone)
+    create_policy(zone, "zone/third", durable_at="global")
+
+    assert_in_sync(zone, "first", "second", "third")
+    assert policies(fleet.root, "zone") == policies(zone, "zone")
+
+
+def test_a_stolen_zone_is_rebuilt_without_the_voided_writes(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    create_policy(zone, "zone/genuine", durable_at="global")
+    fleet.advance(seconds=2)
+    theft = datetime.now(UTC).isoformat()
+    fleet.advance(seconds=2)
+    create_policy(zone, "zone/forged", durable_at="global")
+    zone.stop()
+    fleet.root.ctl(
+        "federation revoke-controller zone-control --reason stolen --void-since", theft
+    )
+    fleet.advance(seconds=5)
+
+    rebuild(fleet, zone)
+    create_policy(zone, "zone/new", durable_at="global")
+
+    for controller in (fleet.root, zone):
+        assert policies(controller, "zone").keys() == {"genuine", "new"}
+
+
+def test_a_rebuilt_region_keeps_its_zones(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    create_policy(zone, "zone/before", durable_at="global")
+
+    rebuild(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    create_policy(zone, "zone/after", durable_at="global")
+
+    assert_in_sync(zone, "before", "after")
+
+
+def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    island.ctl("federation rotate-key")
+    create_policy(island, "island/before")
+    island.send_bundle(root)
+    destroy(island)
+    shutil.rmtree(fleet.credentials_of(island.admin))
+
+    island.join_by_files(replacement_token(island))
+    island.start()
+    root.send_bundle(island, "--full")
+    fleet.advance(seconds=5)
+    create_policy(island, "island/after")
+    island.send_bundle(root)
+
+    for controller in (root, island):
+        assert policies(controller, "island").keys() == {"before", "after"}
+        assert_log_verifies(controller)
