@@ -118,7 +118,9 @@ class CertificateAuthenticator:
         state: State,
         now: Callable[[], datetime] = utc_now,
         moves: Sequence[PastMove] = (),
+        awaits_own_grant: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._awaits_own_grant = awaits_own_grant
         self.credentials = credentials
         self._own_domain = credentials.current.identity.domain
         self.former_domains = FormerDomains(state, self._own_domain, moves)
@@ -281,6 +283,10 @@ class CertificateAuthenticator:
         own = [c for c in self.credentials.current.authorities if identity_of(c).domain == domain]
         trust = trust_of(self._state, domain)
         if trust is None:
+            return own
+        # While a rebuilt controller's log is refilled, the log still names the CA of the host that was replaced.
+        is_refilling = domain == self._own_domain and self._awaits_own_grant()
+        if is_refilling and own and trust.never_had(key_hash_of(own[0])):
             return own
         roots = trust.roots or [each for each in own if identity_of(each).is_root]
         return [each for each in (*trust.certificates, *roots) if not trust.is_withdrawn(each)]

@@ -22,7 +22,8 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
 from controller.fleet import recovery, set_back
 from controller.replica.journal import Journal
-from federation.errors import WrongState
+from federation.errors import KeyNotInForce, WrongState
+from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend
@@ -36,6 +37,9 @@ _log = logging.getLogger(__name__)
 
 #: Pause in seconds before the next try. It is as long as a typical short outage, and puts little load on the log.
 RETRY_S = 0.5
+
+#: Pause in seconds before a leader task checks again whether the grant of the signing key has arrived.
+KEY_RETRY_S = 5.0
 
 #: Share of the log's disk limit at which reports are paused. Nodes buffer them meanwhile.
 REPORTS_SHARE = 0.95
@@ -89,6 +93,14 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
         except LogUnavailable as error:
             _log.warning("leader task paused: event log unavailable", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
+        except KeyNotInForce as error:
+            if error.metadata.get("why") != KEY_UNKNOWN:
+                raise
+            # A log that is being refilled has the grant of an old key before that of the current one.
+            _log.error(
+                "writes blocked: the signing key is not in force", extra={"reason": KEY_UNKNOWN}
+            )
+            await asyncio.sleep(KEY_RETRY_S)
 
 
 async def reappend_all(state: State, log: Log, journal: Journal) -> bool:

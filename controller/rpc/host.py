@@ -40,6 +40,7 @@ from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from controller.sync.payloads import PayloadsOfParent
 from controller.telemetry.catalogue import GaugeValue
+from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.limited_link import Carry, carry_freely, limited
@@ -223,7 +224,12 @@ def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
     if replica.credentials is None:
         return None
     moves = read_moves(replica.config.controller.data_dir)
-    authenticator = CertificateAuthenticator(replica.credentials, replica.state, moves=moves)
+    authenticator = CertificateAuthenticator(
+        replica.credentials,
+        replica.state,
+        moves=moves,
+        awaits_own_grant=lambda: replica.signing_blocked == KEY_UNKNOWN,
+    )
     authenticator.checks.append(RevocationCheck(replica.revocations).check)
     authenticator.checks.append(partial(check_tpm_client, replica.state, replica.revocations))
     return authenticator

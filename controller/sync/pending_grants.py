@@ -21,6 +21,7 @@ from federation.sync.grants import (
 )
 from souverix.internal.v1.sync_pb2 import SignedGrant
 from souverix.trust.durable_files import write_durably
+from souverix.v1.authority_pb2 import AuthorityRecord
 
 _log = logging.getLogger(__name__)
 
@@ -28,6 +29,12 @@ _log = logging.getLogger(__name__)
 def admit_command(controller: str) -> str:
     """Returns the command that admits `controller` at its parent."""
     return f"souverixctl federation confirm-membership --admit {controller} --reason TEXT"
+
+
+def lost_children(replica: Replica) -> list[AuthorityRecord]:
+    """Returns the children that joined after the backup according to other peers, with or without a pending grant."""
+    own_domain = replica.config.controller.domain
+    return [each for each in replica.membership_copies.lost_members() if each.parent == own_domain]
 
 
 class PendingGrants:

@@ -112,9 +112,7 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
     assert "re-enroll with a new token: 1\n  revoked\n" in output
     assert "once they reach this host: 1\n  pinned\n" in output
     files = ("--config", revoked.settings_file, "--state-dir", revoked.data_dir)
-    run_command(
-        souverix_node, ("join", zone.create_token("--node", "revoked"), "--replace", *files)
-    )
+    run_command(souverix_node, ("join", zone.create_token("--node", "revoked"), *files))
     revoked.start()
     root.ctl("set policy zone/db --yes --secret password=-", stdin="renewed")
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -152,9 +150,7 @@ def test_a_stolen_zone_is_rebuilt_without_the_voided_writes(fleet: Fleet) -> Non
     fleet.advance(seconds=2)
     create_policy(zone, "zone/forged", durable_at="global")
     zone.stop()
-    fleet.root.ctl(
-        "federation revoke-controller zone-control --reason stolen --void-since", theft
-    )
+    fleet.root.ctl("federation revoke-controller zone-control --reason stolen --void-since", theft)
     fleet.advance(seconds=5)
 
     rebuild(fleet, zone)

@@ -40,7 +40,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.pending_grants import PendingGrants, admit_command
+from controller.sync.pending_grants import PendingGrants, admit_command, lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import controller_id_of
@@ -262,7 +262,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Raises `AlreadyExists` if a new child's id is taken, and `WrongState` if a child cannot be replaced."""
         child, controller = spec.name, controller_id_of(spec.name)
         subject, why_not = f"domains/{child}", why_not_replaceable(self._state, child, parent)
-        if parent == self._own_domain and controller in self._grants.pending():
+        lost = {
+            *self._grants.pending(),
+            *(each.controller for each in lost_children(self._replica)),
+        }
+        if parent == self._own_domain and controller in lost:
             raise AlreadyExists(
                 f"domain {child} is a member whose grant this controller lost in a restore",
                 subject=subject,

@@ -34,7 +34,7 @@ from controller.sync.bundle.sboms import SbomChoice, choose_sboms
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from controller.sync.pending_grants import admit_command
-from federation.errors import InvalidWrite
+from federation.errors import InvalidWrite, KeyNotInForce
 from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
 from federation.sync.grants import GrantRejected
@@ -380,12 +380,13 @@ class BundleMethods(Part):
                 f"{len(result.payloads)} payloads",
                 reason=outcome if interrupted else "",
             )
-        except (JournalError, LogError) as error:
-            if not interrupted:
+        except (JournalError, LogError, KeyNotInForce) as error:
+            # A rebuilt controller cannot sign until the volume that grants its key.
+            if not (interrupted or isinstance(error, KeyNotInForce)):
                 raise
             # The client is told why the import was interrupted. Most likely the log accepts no writes now.
             _log.error(
-                "failed to audit an aborted bundle import",
+                "failed to audit a bundle import",
                 extra={
                     "set_id": result.set_id,
                     "principal": caller.principal,

@@ -10,20 +10,27 @@ from controller.auth.caller import Caller
 from controller.features.domains.governance import draft_retirement
 from controller.features.peers.signing_keys import valid_positions
 from controller.fleet import recovery, set_back
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.secret_keys import lost_exclusion_count
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
+from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import write
+from controller.sync.pending_grants import PendingGrants, lost_children
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, STREAM_SEALED
 from federation.events.identifiers import Lane
 from federation.state.state import Applied, State
+from federation.sync.grants import Grant, admit
+from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import seal_of
+from federation.writes.transfers import authority_key
+from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import StreamSealed
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
@@ -64,6 +71,10 @@ class RecoveryReconciler(Reconciler[str]):
 class MembershipConfirmation(Part):
     """Serves ConfirmMembership on one replica."""
 
+    def __init__(self, replica: Replica, grants: PendingGrants) -> None:
+        super().__init__(replica)
+        self._grants = grants
+
     async def confirm_membership(
         self, request: controller_pb2.ConfirmMembershipRequest, caller: Caller
     ) -> controller_pb2.ConfirmMembershipResponse:
@@ -71,7 +82,8 @@ class MembershipConfirmation(Part):
 
         The write is never forwarded, and needs no autonomy in recovery mode: it exists for a controller that cannot ask
         its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
-        changed, `AutonomyLacking`, and `WrongState` if writes are to be voided although no restore was detected.
+        changed, `AutonomyLacking`, and `WrongState` if writes are to be voided although no restore was detected,
+        or if a child cannot be admitted.
         """
         _check_request(request)
         replica, domain = self._replica, self._own_domain
@@ -84,12 +96,17 @@ class MembershipConfirmation(Part):
             member.excluded = any(
                 self._state.authority.is_within(member.domain, each.domain) for each in excluded
             )
+        for member in _find(preview.members, request.admit, "admit"):
+            if member.excluded:
+                raise InvalidField("admit", f"names {member.controller}, which is also excluded")
+            member.admitted = True
         seals = await self._seals(preview, excluded, reason) if request.void_writes else []
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag or preview.etag, _etag_of(self._members()), "the membership")
-            if excluded and not replica.is_recovering:
+            if (excluded or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
+            self._restore_children(context, caller, preview.members)
             for each in excluded:
                 draft_retirement(context, each.domain, reason)
             for seal in seals:
@@ -124,6 +141,38 @@ class MembershipConfirmation(Part):
                 member.events_since_restore = counts[member.controller]
         return preview
 
+    def _restore_children(
+        self, context: WriteContext, caller: Caller, members: Sequence[Member]
+    ) -> None:
+        """Adds the admitted children to the tree, and also the excluded ones, so that they can be retired."""
+        pending, start_size = self._grants.pending(), context.proposal.size
+        lost = {record.domain: record for record in lost_children(self._replica)}
+        for member in members:
+            is_missing = member.state == controller_pb2.MEMBERSHIP_STATE_MISSING
+            if not (member.admitted or (member.excluded and is_missing)):
+                continue
+            if member.grant_presented:
+                grant = pending[member.controller]
+                admit(context.proposal, grant)
+                if member.admitted:
+                    self._audit_admission(context, caller, grant)
+            elif member.excluded:
+                context.write(*authority_key(member.domain), lost[member.domain])
+            elif member.state != controller_pb2.MEMBERSHIP_STATE_TRUSTED:
+                raise _not_admissible(member)
+        if context.proposal.size - start_size > FULL_BYTES:
+            raise InvalidField(
+                "admit", "does not fit into one commit; admit fewer children at a time"
+            )
+
+    def _audit_admission(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
+        record = caller.audit_record(
+            "controller.admitted",
+            resource=f"domains/{grant.domain}",
+            details={"controller": grant.controller, "key_id": grant.key.key_id},
+        )
+        write_audit(context.proposal, record, domain=self._own_domain)
+
     def _members(self) -> list[Member]:
         state, members = self._state, []
         sealed = state.validity.bounds.sealed_incarnation
@@ -141,6 +190,17 @@ class MembershipConfirmation(Part):
             else:
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
             members.append(member)
+        pending = self._grants.pending()
+        lost = {each.domain: each.controller for each in lost_children(self._replica)}
+        lost |= {each.domain: each.controller for each in pending.values()}
+        missing = controller_pb2.MEMBERSHIP_STATE_MISSING
+        members += [
+            Member(controller=controller, domain=domain, parent=self._own_domain, state=missing)
+            for domain, controller in lost.items()
+            if domain not in state.authority.records
+        ]
+        for member in members:
+            member.grant_presented = member.controller in pending
         return sorted(members, key=lambda member: member.domain)
 
     async def _seals(
@@ -167,6 +227,16 @@ class MembershipConfirmation(Part):
                 )
                 seals.append(seal_of(state, each.controller, each.domain, positions, reason))
         return seals
+
+
+def _not_admissible(member: Member) -> WrongState:
+    if member.state == controller_pb2.MEMBERSHIP_STATE_MISSING:
+        return WrongState(
+            f"{member.controller} has not presented its grant to this replica",
+            next_step="wait until it connects, or import one of its bundles",
+        )
+    state = enum_field_name(member, "state").lower()
+    return WrongState(f"{member.controller} is {state}, and cannot be admitted")
 
 
 def _check_request(request: controller_pb2.ConfirmMembershipRequest) -> None:
@@ -198,7 +268,9 @@ def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[M
 
 
 def _etag_of(members: Iterable[Member]) -> str:
-    listing = "\n".join(f"{each.domain} {each.controller} {each.state}" for each in members)
+    listing = "\n".join(
+        f"{each.domain} {each.controller} {each.state} {each.grant_presented}" for each in members
+    )
     return hashlib.sha256(listing.encode()).hexdigest()[:ETAG_DIGITS]
 
 

@@ -8,7 +8,8 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import UnknownToParent
-from controller.sync.pending_grants import admit_command
+from controller.fleet.recovery import PREVIEW_COMMAND
+from controller.sync.pending_grants import admit_command, lost_children
 from federation.sync.grants import Grant
 from souverix.v1 import attention_pb2
 
@@ -33,17 +34,25 @@ UNKNOWN_TO_PARENT = AttentionKind(
 
 @probe(leader_only=True)
 def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition for each child whose grant is waiting for an administrator."""
+    """Yields a condition for each child whose membership was lost in a restore."""
+    causes = {
+        record.controller: (
+            f"domain {record.domain} joined after the backup; it can be admitted once it connects, or once one of its "
+            "bundles is imported",
+            PREVIEW_COMMAND,
+        )
+        for record in lost_children(context.replica)
+    }
     for grant in context.signals.read(Grant):
-        yield Condition(
-            CHILD_UNKNOWN,
-            context.domain,
-            f"controllers/{grant.controller}",
-            Severity.HIGH,
-            context.now_ms,
+        causes[grant.controller] = (
             f"it presented a valid grant for domain {grant.domain} (key {grant.key.key_id}) that this controller lost "
             "in a restore; admit it only if it has not been retired or revoked since",
             admit_command(grant.controller),
+        )
+    for controller, (cause, next_step) in causes.items():
+        subject = f"controllers/{controller}"
+        yield Condition(
+            CHILD_UNKNOWN, context.domain, subject, Severity.HIGH, context.now_ms, cause, next_step
         )
 
 

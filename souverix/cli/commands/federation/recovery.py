@@ -21,11 +21,17 @@ from souverix.v1 import controller_pb2
 
 MEMBER_COLUMNS: Columns = {
     **columns_of("controller", "domain", "parent", "state", "events_since_restore"),
-    "ACTION": lambda member: "exclude" if member.excluded else "",
+    "GRANT": lambda member: "presented" if member.grant_presented else "",
+    "ACTION": lambda member: "exclude" if member.excluded else "admit" if member.admitted else "",
 }
 
 
 @click.command("confirm-membership", cls=Verb)
+@option(
+    "--admit CONTROLLER",
+    "Trust a child that joined after the backup, and has presented its grant. Repeatable.",
+    multiple=True,
+)
 @option(
     "--exclude CONTROLLER",
     "Retire this controller's domain and its subtree. This cannot be undone. Repeatable.",

@@ -1,0 +1,24 @@
+"""Which errors restart a leader task."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from controller.replica import retrying_commits
+from federation.errors import KeyNotInForce
+from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
+from federation.writes.signing_blocked import key_not_in_force
+
+
+async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0)
+    task = mock.AsyncMock(side_effect=map(key_not_in_force, (KEY_UNKNOWN, KEY_SUPERSEDED)))
+
+    with pytest.raises(KeyNotInForce) as caught:
+        await retrying_commits.run_with_retries(task, mock.Mock())
+
+    assert caught.value.metadata["why"] == KEY_SUPERSEDED

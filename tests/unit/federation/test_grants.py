@@ -1,0 +1,114 @@
+"""A restored parent verifies the grant that a child presents."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from federation.events.chain import seal
+from federation.events.codec import stream_from_message
+from federation.sync import grants
+from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
+from souverix.internal.v1.sync_pb2 import SignedGrant
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+
+
+def grant_of(child: MemoryController, parent: MemoryController) -> SignedGrant:
+    reading = read_grant(child.state, child.identity.domain, parent.name)
+    try:
+        offset = next(reading)
+        while True:
+            offset = reading.send(child.read(offset))
+    except StopIteration as done:
+        grant: SignedGrant = done.value
+        return grant
+
+
+@pytest.fixture
+def root() -> MemoryController:
+    return root_controller()
+
+
+@pytest.fixture
+def zone(root: MemoryController) -> MemoryController:
+    """A child that the root has lost in a restore."""
+    child = controller_below(root, "zone-control", "zone")
+    root.set_back(1)
+    root.go_on_after(1)
+    return child
+
+
+def test_a_grant_takes_effect_only_when_admitted(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    grant = verify_grant(root.state, ROOT, grant_of(zone, root))
+    assert "zone" not in root.state.authority.records
+    assert lost_incarnation(root.state, grant) == 1
+
+    root.submit(lambda proposal: admit(proposal, grant))
+
+    assert root.state.authority.records["zone"] == zone.state.authority.records["zone"]
+    assert root.state.keys.knows(zone.name, zone.signer.key_id)
+    assert lost_incarnation(root.state, grant) == 0
+
+
+@pytest.mark.parametrize(
+    ("damage", "error"),
+    [
+        (lambda grant: grant.ClearField("runs"), "does not declare"),
+        (lambda grant: grant.runs[0].ClearField("events"), "malformed"),
+        (lambda grant: grant.runs[0].events.reverse(), "not signed"),
+        (lambda grant: grant.runs[0].seal.ClearField("signature"), "not signed"),
+        (lambda grant: setattr(grant.runs[0].stream, "domain", "other"), "not signed"),
+        (lambda grant: grant.runs.append(grant.runs[0]), "not signed"),
+        (lambda grant: grant.runs.extend([grant.runs[0]] * grants.MAX_GRANT_RUNS), "exceeds"),
+        (lambda grant: grant.runs[0].events.append(bytes(grants.MAX_GRANT_BYTES)), "exceeds"),
+    ],
+)
+def test_a_damaged_grant_is_rejected(
+    root: MemoryController,
+    zone: MemoryController,
+    damage: Callable[[SignedGrant], None],
+    error: str,
+) -> None:
+    grant = grant_of(zone, root)
+    damage(grant)
+    with pytest.raises(GrantRejected, match=error):
+        verify_grant(root.state, ROOT, grant)
+
+
+def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> None:
+    sibling = controller_below(root, "sibling-control", "sibling")
+    grandchild = controller_below(sibling, "zone-control", "zone")
+    with pytest.raises(GrantRejected, match="not signed"):
+        verify_grant(root.state, ROOT, grant_of(grandchild, sibling))
+
+
+def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) -> None:
+    stolen = root.signer
+    root.rotate_key()
+    grant = grant_of(controller_below(root, "zone-control", "zone"), root)
+    [run] = grant.runs
+    stream = stream_from_message(run.stream)
+    run.seal.CopyFrom(seal(stolen, stream, run.seal.sequence, run.seal.chain_hash))
+    with pytest.raises(GrantRejected, match="not signed"):
+        verify_grant(root.state, ROOT, grant)
+
+
+@pytest.mark.parametrize("ids", [("other-control", "zone"), ("zone-control", "other")])
+def test_a_grant_does_not_take_over_a_reused_id(
+    root: MemoryController, zone: MemoryController, ids: tuple[str, str]
+) -> None:
+    grant = verify_grant(root.state, ROOT, grant_of(zone, root))
+    controller_below(root, *ids)
+    with pytest.raises(GrantRejected, match="different domain"):
+        root.submit(lambda proposal: admit(proposal, grant))
+
+
+def test_the_grant_of_a_revoked_key_is_not_admitted(root: MemoryController) -> None:
+    zone = controller_below(root, "zone-control", "zone")
+    grant = verify_grant(root.state, ROOT, grant_of(zone, root))
+    root.expel(zone.name)
+    with pytest.raises(GrantRejected, match="revoked"):
+        root.submit(lambda proposal: admit(proposal, grant))
