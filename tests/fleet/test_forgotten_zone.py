@@ -14,6 +14,7 @@ from tests.fleet.replication import (
     only_peer,
     open_conflicts,
     policies,
+    stream_heads,
 )
 from tests.fleet.test_restore import restore_snapshot, take_snapshot
 
@@ -171,8 +172,7 @@ def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(
 
     root.confirm_membership("--admit", "zone")
     zone.send_bundle(root, "--full")
-    create_policy(root, "global/after")
     root.send_bundle(zone)
 
     assert policies(root, "zone") == {"before": "v1"}
-    assert policies(zone, "global") == {"after": "v1"}
+    assert stream_heads(zone, "zone", audit=False) == stream_heads(root, "zone", audit=False)

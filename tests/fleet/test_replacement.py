@@ -104,6 +104,7 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
     zone.ctl("pki revoke node:revoked --domain zone --reason lost")
     root.ctl("create policy global/base --yes --secret token=-", stdin="inherited")
     root.ctl("create policy zone/db --yes --secret password=-", stdin="lost")
+    old_token = zone.create_token("--node", "revoked")
     fleet.advance(seconds=5)
 
     output = rebuild(fleet, zone)
@@ -112,6 +113,7 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
     assert "re-enroll with a new token: 1\n  revoked\n" in output
     assert "once they reach this host: 1\n  pinned\n" in output
     files = ("--config", revoked.settings_file, "--state-dir", revoked.data_dir)
+    assert "JOIN_TOKEN_REVOKED" in run_command(souverix_node, ("join", old_token, *files), None).err
     run_command(souverix_node, ("join", zone.create_token("--node", "revoked"), *files))
     revoked.start()
     root.ctl("set policy zone/db --yes --secret password=-", stdin="renewed")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import socket
 import subprocess
 import sys
@@ -269,3 +270,27 @@ def test_enrollment_says_at_once_that_the_port_is_wrong(site: Site, tmp_path: Pa
         process = federation.start_program(name, [sys.executable, "-m", NODE, *words])
         site.wait_for_log(process.name, cause)
         process.stop()
+
+
+def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(
+    tmp_path: Path,
+) -> None:
+    with LocalFederation(tmp_path, TREE) as federation:
+        root, data = federation.start_controller(ROOT), federation.data_dir(ROOT)
+        federation.wait_for_authority(ROOT)
+        root.stop()
+        snapshot = shutil.copytree(data, tmp_path / "snapshot")
+        root = federation.start_controller(ROOT)
+        federation.start_controller(ZONE)
+        federation.wait_for_authority(ZONE)
+        root.stop()
+        shutil.rmtree(data)
+        snapshot.rename(data)
+        federation.start_controller(ROOT)
+        site = Site(federation)
+        site.wait_for_log(f"{ZONE}/r1", "confirm-membership --admit zone-1-control")
+
+        failure = site.controller()["first_failure"]
+
+    assert failure["step"] == "identity"
+    assert "keep this host's data" in failure["cure"]

@@ -12,13 +12,13 @@ from copy import deepcopy
 
 from cryptography import x509
 
+from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import exists
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_key, trust_of
 from controller.fleet.twin.domain import is_known
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
-from controller.fleet.declared_secrets import secrets_in_domain
 from controller.replica.replica import Replica
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import key_id_of
@@ -30,6 +30,7 @@ from federation.writes.stream_revocation import new_key, position_now, seal_of, 
 from souverix.agent.v1 import join_pb2
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import key_hash_of, to_der
+from souverix.trust.secret_values import domain_of
 from souverix.v1 import rotation_pb2
 
 #: Size limit of each list in the report, so that the answer stays below `souverix.join.child.MAX_ANSWER_BYTES`.
@@ -111,7 +112,7 @@ async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
     served = state.authority.domains_represented_by(controller_id_of(domain))
     for each in state.authority.subtree_of(domain):
         for secret in secrets_in_domain(state, each):
-            if secret.key.partition("/")[0] in served:
+            if domain_of(secret.key) in served:
                 _add(report.lost_secrets, f"{secret.resource}: {secret.field}")
         await asyncio.sleep(0)
     for each in sorted(served):

@@ -11,18 +11,19 @@ from federation.events.codec import stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.federation_fixture import (
+    ROOT,
+    MemoryController,
+    controller_below,
+    read_on,
+    root_controller,
+)
 
 
 def grant_of(child: MemoryController, parent: MemoryController) -> SignedGrant:
     reading = read_grant(child.state, child.identity.domain, parent.name)
-    try:
-        offset = next(reading)
-        while True:
-            offset = reading.send(child.read(offset))
-    except StopIteration as done:
-        grant: SignedGrant = done.value
-        return grant
+    grant: SignedGrant = read_on(reading, child.read)
+    return grant
 
 
 @pytest.fixture
