@@ -164,7 +164,7 @@ def _start_replacement(
 ) -> None:
     """Stores the incarnation for which the new key is valid, and tells the operator what was lost."""
     with as_service():
-        IncarnationFile(installation.data_dir).store(replacement.incarnation)
+        IncarnationFile(installation.data_dir).advance(replacement.incarnation)
     say(
         f"the old keys and CA of {installation.domain} are revoked; users who enrolled there need new tokens"
     )

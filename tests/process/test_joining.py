@@ -76,7 +76,7 @@ def test_a_replica_checks_for_etcd_before_it_uses_its_token(
         )
         federation.start_all()
         ctl = Ctl.at(federation, "global")
-        token = create_token(ctl, "--replica=r2")
+        token, other_token = (create_token(ctl, "--replica=r2") for _ in range(2))
         join = (
             "join",
             token,
@@ -93,6 +93,11 @@ def test_a_replica_checks_for_etcd_before_it_uses_its_token(
         run_controller(*join, f"--etcd-binary={tmp_path / 'other-etcd'}")
         assert "other-etcd" in federation.config_path("global", 2).read_text()
         assert "LEARNER" in ctl("get", "replicas").out
+
+        run_controller(*join)
+        assert (
+            "the token was not used" in run_controller("join", other_token, *join[2:], code=1).err
+        )
 
 
 @pytest.mark.usefixtures("etcd_binary")
