@@ -180,10 +180,13 @@ def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
     island.ctl("federation rotate-key")
     create_policy(island, "island/before")
     island.send_bundle(root)
+    [first_request] = fleet.directory.glob("join-*/request")
     destroy(island)
     shutil.rmtree(fleet.credentials_of(island.admin))
 
     island.join_by_files(replacement_token(island))
+    replayed = root.ctl("pki admit", first_request, "--out", fleet.directory / "answer", code=None)
+    assert "revoked or replaced" in replayed.err
     island.start()
     root.send_bundle(island, "--full")
     fleet.advance(seconds=5)

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.children import check_can_delegate
-from controller.features.enrollment.makers import is_orphaned, role_for
+from controller.features.enrollment.makers import is_orphaned, predates_revocation, role_for
 from controller.features.enrollment.replacement import why_not_replaceable
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
@@ -250,7 +250,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         ):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         is_open = resource.state == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
-        if is_open and record.incarnation < restored_incarnation(facts, resource.domain):
+        if is_open and (
+            record.incarnation < restored_incarnation(facts, resource.domain)
+            or predates_revocation(self._state, resource.domain, subject)
+        ):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         resource.use_count = tokens.use_count(record)
 

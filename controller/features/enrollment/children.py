@@ -10,8 +10,8 @@ from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.renewal import key_in
-from controller.fleet import recovery
 from controller.features.enrollment.replacement import draft_replacement, report_losses
+from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused

@@ -1,4 +1,4 @@
-"""A token lapses when its creator loses the required role, or when its controller is restored."""
+"""A token lapses when its creator loses the required role, or when its controller is restored or revoked."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from controller.fleet.facts import resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import JOIN_TOKEN
+from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.v1 import enrollment_pb2
 
 #: A person gets the roles of the name, whichever they are, and a replica gets the keys of the controller.
@@ -35,8 +37,15 @@ def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> b
     )
 
 
+def predates_revocation(state: State, domain: str, subject: str) -> bool:
+    """Tells whether a token's controller was revoked since. Whoever has its old host may know the secret."""
+    revoked = state.validity.bounds.sealed_incarnation
+    origins = (write.origin for write in state.siblings(Key(domain, subject, JOIN_TOKEN)))
+    return any(origin.incarnation <= revoked(origin.controller) for origin in origins)
+
+
 def check_not_lapsed(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than the latest restore."""
+    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than the latest restore or revocation."""
     presented, domain = tokens.read(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
@@ -44,6 +53,8 @@ def check_not_lapsed(replica: Replica, token: str) -> None:
     if recovery.predates_restore(replica.state, replica.identity, record.incarnation):
         # The restored log may have forgotten that the token was used or revoked.
         cause = f"the token was created before {replica.identity.controller} was restored"
+    elif predates_revocation(replica.state, domain, presented.subject):
+        cause = f"the token was created before {replica.identity.controller} was revoked or rebuilt"
     elif is_orphaned(replica.authorizer, record, domain):
         cause = f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more"
     else:
