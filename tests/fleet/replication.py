@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -133,3 +135,19 @@ def continuous_writes(at: Controller, *, interval_s: float) -> Iterator[dict[str
     finally:
         stopping = True
         clock.run(asyncio.wait_for(writer, None))
+
+
+def take_snapshot(controller: Controller) -> Path:
+    """Returns a copy of the controller's data directory, as a disk snapshot would contain it."""
+    controller.stop()
+    snapshot = shutil.copytree(controller.data_dir, controller.directory / "snapshot")
+    controller.start()
+    return snapshot
+
+
+def restore_snapshot(controller: Controller, snapshot: Path) -> None:
+    """Rolls the controller's data directory back, including the witness."""
+    controller.stop()
+    shutil.rmtree(controller.data_dir)
+    shutil.copytree(snapshot, controller.data_dir)
+    controller.start()

@@ -14,9 +14,10 @@ from tests.fleet.replication import (
     only_peer,
     open_conflicts,
     policies,
+    restore_snapshot,
     stream_heads,
+    take_snapshot,
 )
-from tests.fleet.test_restore import restore_snapshot, take_snapshot
 
 ADMIT = "confirm-membership --admit zone-control"
 

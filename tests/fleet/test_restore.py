@@ -22,23 +22,11 @@ from tests.fleet.replication import (
     incarnation,
     open_conflicts,
     policies,
+    restore_snapshot,
     stream_heads,
+    take_snapshot,
     update_policy,
 )
-
-
-def take_snapshot(controller: Controller) -> Path:
-    controller.stop()
-    snapshot = shutil.copytree(controller.data_dir, controller.directory / "snapshot")
-    controller.start()
-    return snapshot
-
-
-def restore_snapshot(controller: Controller, snapshot: Path) -> None:
-    controller.stop()
-    shutil.rmtree(controller.data_dir)
-    shutil.copytree(snapshot, controller.data_dir)
-    controller.start()
 
 
 def delivery(at: Controller, command: Any) -> tuple[int, str]:

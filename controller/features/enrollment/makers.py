@@ -45,7 +45,7 @@ def predates_revocation(state: State, domain: str, subject: str) -> bool:
 
 
 def check_not_lapsed(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than the latest restore or revocation."""
+    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than a restore or revocation."""
     presented, domain = tokens.read(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
