@@ -150,6 +150,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
         backed_up = {"before-backup", *written}
         zone.ctl("backup create --out", backup)
     create_policy(zone, "zone/after-backup", durable_at="global")
+    fleet.advance(seconds=1)  # `durable_at` does not wait for the audit entry.
     assert "is intact" in fleet.ctl("backup", "verify", backup, *key).err
 
     fleet.partition(zone)

@@ -47,6 +47,12 @@ def unaudited(at: Controller, *options: str, user: str = "") -> list[tuple[str, 
     return [(gap["domain"], write["subject"]) for gap in gaps for write in gap["writes"]]
 
 
+def previewed_losses(at: Controller, kind: str) -> list[str]:
+    """Returns the resources with a kind of loss that the preview of `confirm-membership` lists."""
+    preview = at.ctl("federation confirm-membership --reason restore --dry-run -o json").json
+    return [loss["resource"] for loss in preview["losses"] if loss["kind"] == f"LOSS_KIND_{kind}"]
+
+
 def artifact(at: Controller, name: str = "global/app") -> Any:
     return at.ctl("get artifact -o json", name).json["artifact"]
 
@@ -67,6 +73,7 @@ def test_writes_that_return_without_audit_entries_are_listed(
     create_policy(root, "global/after")
 
     assert unaudited(root) == [("global", "bindings/late")]
+    assert previewed_losses(root, "AUDIT_ENTRIES") == ["domains/global"]
     root.ctl("audit verify --domain zone")
     zone.ctl("audit verify")
     root.ctl("audit export --out", export)
@@ -91,6 +98,7 @@ def test_reused_sequence_numbers_do_not_hide_an_audit_gap(fleet: Fleet, zone: Co
     fleet.advance(seconds=20)
 
     assert unaudited(root) == [("global", "policies/forgotten")]
+    assert previewed_losses(root, "AUDIT_ENTRIES") == ["domains/global"]
 
 
 def test_the_root_reports_the_audit_gap_of_a_region_to_those_who_may_see_it(fleet: Fleet) -> None:
@@ -159,6 +167,7 @@ def test_a_late_upload_can_be_lost_but_a_deleted_one_cannot(
 
     [item] = root.attention("ARTIFACT_CONTENT_MISSING")
     assert "global/app" in item.cause
+    assert previewed_losses(root, "ARTIFACT_CONTENT") == ["domains/global/artifacts/app"]
     root.ctl("delete artifact global/app")
     fleet.advance(seconds=3)
     assert not root.attention("ARTIFACT_CONTENT_MISSING")
@@ -217,6 +226,7 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
 
     [item] = zone.attention("SECRET_KEY_LOST")
     assert not fleet.root.attention("SECRET_KEY_LOST")
+    assert previewed_losses(zone, "SECRET_KEY") == ["domains/zone/policies/db"]
     secrets = zone.ctl("get secrets -o json").json["secrets"]
     assert [secret["field"] for secret in secrets if secret.get("keyLost")] == ["password"]
 

@@ -44,6 +44,14 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
         assert not load.refusals
         with federation.clients("zone") as zone:
             zone.create_policy("zone", "after-backup", "v1", durable_at="global")
+        # `durable_at` does not wait for the audit entry, whose loss would fail the verification below.
+        root = Ctl.at(federation, "global")
+        wait_until(
+            lambda: (
+                "after-backup" in str(root("get", "audit", "--domain", "zone", "-o", "json").json)
+            ),
+            "the audit entry at the root",
+        )
         federation.processes["global/r1"].stop()
         federation.processes["zone/r1"].kill()
         shutil.rmtree(federation.host_dir("zone"))

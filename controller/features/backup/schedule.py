@@ -113,8 +113,8 @@ class BackupSchedule:
         await self._replica.replayed()
         with self._changes.following():
             all_series = (self._scheduled, self._on_change)
-            times_s = [await asyncio.to_thread(self._newest, each) or 0.0 for each in all_series]
-            await self._changes.load(max(times_s))
+            times_s = [await asyncio.to_thread(self._newest, each) for each in all_series]
+            await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
                 newest_s = await asyncio.to_thread(self._newest, self._scheduled)
                 problem = self._scheduled.problem or self._on_change.problem
