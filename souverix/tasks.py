@@ -45,7 +45,7 @@ def spawn(
                 if on_failure is not None:
                     on_failure(error)
 
-    task = asyncio.create_task(work, name=work.__qualname__)
+    task = asyncio.create_task(work, name=coroutine_name(work))
     _spawned.add(task)
     task.add_done_callback(on_done)
     return task
@@ -63,7 +63,7 @@ async def restart_on_failure(start: Callable[[], Coroutine[Any, Any, T]]) -> T:
                 delay_s = MIN_RESTART_DELAY_S
             _log.exception(
                 "background task failed; restarting",
-                extra={"task": work.__qualname__, "delay_s": delay_s},
+                extra={"task": coroutine_name(work), "delay_s": delay_s},
             )
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
@@ -79,6 +79,11 @@ async def first_done(*works: Coroutine[Any, Any, T]) -> T:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def coroutine_name(work: Coroutine[Any, Any, Any]) -> str:
+    """Returns the name of the function that `work` runs, for log lines and errors."""
+    return getattr(work, "__qualname__", type(work).__name__)
 
 
 def is_on_event_loop() -> bool:

@@ -8,6 +8,8 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, NoReturn
 
+from souverix.tasks import coroutine_name
+
 #: Seconds before a task is cancelled again. A cancellation can be lost if what the task waits for completes at the same
 #: moment (`asyncio.wait_for` before Python 3.12), so one `cancel()` is not enough.
 CANCEL_AGAIN_S = 0.2
@@ -41,7 +43,7 @@ async def run_until_failure(*loops: Coroutine[Any, Any, None]) -> NoReturn:
 
     Unlike `asyncio.TaskGroup`, this does not wrap the error, and it repeats a cancellation that was lost.
     """
-    tasks = [asyncio.create_task(loop, name=loop.__qualname__) for loop in loops]
+    tasks = [asyncio.create_task(loop, name=coroutine_name(loop)) for loop in loops]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         ended = next(task for task in tasks if task.done())

@@ -180,6 +180,7 @@ NOT_HEARD_OF = "NOT_CONFIRMED_BY_DELIVERING_CONTROLLER"
 #: The numbers of the terminal states in messages.
 FINISHED = frozenset(int(state) for state in TERMINAL)
 
+_OUTCOMES = frozenset(map(int, ANSWERS))
 _KNOWN = frozenset(map(int, DeliveryState))
 
 
@@ -216,7 +217,7 @@ def delivery_record(
     winner = facts.winner(key)
     if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
         return winner
-    results = (write for write in facts.siblings(key) if write.event().delivery.state in ANSWERS)
+    results = (write for write in facts.siblings(key) if write.event().delivery.state in _OUTCOMES)
     return max(results, key=lambda write: write.stamp, default=winner)
 
 

@@ -55,7 +55,8 @@ def change_selected(
         hint = ": --subtree includes the domains below" if excludes_subtree else ""
         output.table(("DOMAIN", "NODES"), rows, f"no node matches{hint}")
     confirm(session, len(nodes), option_values)
-    refused, unknown = {}, {}
+    refused: dict[str, str] = {}
+    unknown: dict[str, str] = {}
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
