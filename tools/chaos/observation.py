@@ -6,14 +6,13 @@ import threading
 from contextlib import suppress
 from datetime import datetime
 
-from google.protobuf import text_format
-
 from souverix.trust.authority import issue_time
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import TrustFiles
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, policy_pb2, stream_pb2
 from tools.chaos.cluster import Cluster
 from tools.chaos.history import Certified, Executed, History, Snapshot
+from tools.lab.clients import lane_of
 
 #: Audit streams are not sent downstream, and telemetry streams never stop growing.
 SHARED_LANES = (stream_pb2.LANE_CONTROL, stream_pb2.LANE_STATE)
@@ -40,14 +39,17 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         policies={each.id: f"{each.spec.version} {each.etag}" for each in policies},
         commands={each.action.run_script.script: _delivery_state(each) for each in commands},
         streams={
-            text_format.MessageToString(
-                each.stream, as_one_line=True
-            ): f"{each.applied} {each.chain_hash}"
+            _stream_name(each): f"{each.applied} {each.chain_hash}"
             for each in streams
             if each.stream.lane in SHARED_LANES
         },
         alerts=tuple(alerts),
     )
+
+
+def _stream_name(status: controller_pb2.StreamStatus) -> str:
+    stream = status.stream
+    return f"stream {stream.domain}/{stream.controller}/{stream.incarnation}/{lane_of(status)}"
 
 
 def _delivery_state(command: command_pb2.Command) -> str:

@@ -6,6 +6,7 @@ requires.
 
 from __future__ import annotations
 
+import textwrap
 import threading
 import time
 from collections import Counter
@@ -156,11 +157,20 @@ class Run:
             cluster.start(name)
         # Any other controller leaves recovery mode by catching up with its parent.
         if domain == ROOT:
-            self._await_writes()
-            self._report("confirm the membership")
-            confirm = ("federation", "confirm-membership", "--reason=restore", "--yes")
-            self._retry(partial(cluster.ctl, ROOT, *confirm))
+            self._confirm_membership()
         self._await_recovery()
+
+    def _confirm_membership(self) -> None:
+        """Responds to the restored root's alert as an operator would."""
+
+        def expect_alert() -> None:
+            alerts = dict(snapshot(self._cluster, f"{ROOT}/r1").alerts)
+            assert "RECOVERY_MODE" in alerts, f"{ROOT} does not report recovery mode"
+
+        self._retry(expect_alert)
+        self._report("confirm the membership")
+        confirm = ("federation", "confirm-membership", "--reason=restore", "--yes")
+        self._retry(partial(self._cluster.ctl, ROOT, *confirm))
 
     def _await_recovery(self) -> None:
         self._history.record(Healed())
@@ -209,7 +219,7 @@ class Run:
             problem = next(checker.divergences(state), "") or next(checker.open_alerts(state), "")
             if not problem or time.monotonic() > deadline_s:
                 break
-            self._report(f"  {problem:.100}")
+            self._report("  " + textwrap.shorten(problem, 100))
             time.sleep(5)
         self._history.record(*state)
 
