@@ -210,3 +210,28 @@ def test_a_backup_of_another_controller_is_rejected(fleet: Fleet, tmp_path: Path
 
     options = ("--config", root.settings_file, "--key-file", fleet.offline_dir / "backup-key.txt")
     assert "take the other backup" in root.run("restore", backup, *options, code=1).err
+
+
+def test_an_outage_that_returns_from_a_peer_does_not_mark_a_working_link_as_down(
+    fleet: Fleet,
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone, node = fleet.add_controller("zone", region), fleet.add_node("edge-1", region)
+    backup = region.back_up()
+    zone.stop()
+    node.stop()
+    fleet.advance(seconds=60)
+    assert fleet.root.attention("CONTROLLER_CUT_OFF")
+
+    # Both links are up again before the root returns the records of their outage.
+    fleet.root.stop()
+    region.restore(backup)
+    zone.start()
+    node.start()
+    fleet.advance(seconds=5)
+    fleet.root.start()
+    fleet.advance(seconds=60)
+
+    for controller in (fleet.root, region):
+        assert controller.node_ids("mode = LIVE") == ["edge-1"]
+        assert not controller.attention("CONTROLLER_CUT_OFF")

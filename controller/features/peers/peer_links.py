@@ -23,6 +23,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
+from federation.events.identifiers import Dot
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -39,6 +40,8 @@ class PeerLinkRecorder:
         connectivity = replica.config.connectivity
         self._default: Thresholds = connectivity
         self._of_domain = {own.domain: own for own in connectivity.domains}
+        #: The inherited record from which each peer's state was last loaded.
+        self._loaded: dict[str, Dot | None] = {}
 
     async def run(self, journal: Journal) -> None:
         """Records changes until cancelled. The records of an earlier leader stay valid until a change is found."""
@@ -70,7 +73,9 @@ class PeerLinkRecorder:
                 yield Hop(me, controller, domain)
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
-        if hop.far not in peer_links:
+        inherited = self._inherited_record(hop)
+        if hop.far not in peer_links or inherited not in (None, self._loaded[hop.far]):
+            self._loaded[hop.far] = inherited
             self._load_state(peer_links, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
@@ -83,6 +88,16 @@ class PeerLinkRecorder:
         contact = Contact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
         limits = self._of_domain.get(hop.domain, self._default)
         return peer_links.update(hop.far, contact, limits.autonomous_after_s, now_s)
+
+    def _inherited_record(self, hop: Hop) -> Dot | None:
+        """Identifies a link's record if an earlier incarnation wrote it.
+
+        After a restore, a peer can return such a record at any time, which replaces the one that was loaded.
+        """
+        write = self._replica.state.winner(link_key(hop))
+        if write is None or write.origin.controller != hop.near:
+            return None
+        return write.dot if write.origin.incarnation < self._replica.incarnation else None
 
     def _load_state(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> None:
         """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
