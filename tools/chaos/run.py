@@ -6,6 +6,7 @@ requires.
 
 from __future__ import annotations
 
+import os
 import textwrap
 import threading
 import time
@@ -87,7 +88,7 @@ class Run:
                 yield
             finally:
                 stop.set()
-        self._raise_if_crashed()
+        self._supervise()
 
     def _inject_faults(self) -> None:
         end_s = time.monotonic() + self._duration_s
@@ -120,7 +121,7 @@ class Run:
         self._await_recovery()
 
     def _inject(self, kind: FaultKind, target: str, partition_mode: str, undo: ExitStack) -> None:
-        self._raise_if_crashed()
+        self._supervise()
         processes = self._cluster.federation.processes
         match kind:
             case FaultKind.KILL:
@@ -213,13 +214,15 @@ class Run:
 
     def _settle(self) -> None:
         """Records the first state that has converged without alerts, or else the last state before the timeout."""
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s, reported = time.monotonic() + PATIENCE_S, ""
         while True:
             state = self._snapshots(REPLICAS)
             problem = next(checker.divergences(state), "") or next(checker.open_alerts(state), "")
             if not problem or time.monotonic() > deadline_s:
                 break
-            self._report("  " + textwrap.shorten(problem, 100))
+            if problem != reported:
+                self._report("  " + textwrap.shorten(problem, 100))
+                reported = problem
             time.sleep(5)
         self._history.record(*state)
 
@@ -241,7 +244,7 @@ class Run:
         """Repeats an attempt until it succeeds. Unlike `eventually`, stops as soon as a process has crashed."""
         deadline_s = time.monotonic() + PATIENCE_S
         while True:
-            self._raise_if_crashed()
+            self._supervise()
             try:
                 return attempt()
             except (AssertionError, Refused) as error:
@@ -249,13 +252,19 @@ class Run:
                     raise TimeoutError(f"stuck for {PATIENCE_S:.0f} s: {error}") from error
             time.sleep(1)
 
-    def _raise_if_crashed(self) -> None:
+    def _supervise(self) -> None:
+        """Raises if a thread or process has crashed. Like systemd, repeats a start that has failed temporarily."""
         for thread in self._threads:
             if thread.done():
                 thread.result()
         for name, running in self._cluster.federation.processes.items():
             code = running.process.poll()
-            assert code is None, f"{name} has exited with code {code}; see {running.log_path}"
+            if code == os.EX_TEMPFAIL:
+                self._report(f"  {name} could not start yet; starting it again")
+                running.stop()
+                self._cluster.start(name)
+            else:
+                assert code is None, f"{name} has exited with code {code}; see {running.log_path}"
 
     def _report(self, message: str) -> None:
         print(f"[{time.monotonic() - self._started_s:4.0f} s] {message}", flush=True)
