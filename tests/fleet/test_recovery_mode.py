@@ -223,7 +223,7 @@ def test_a_confirmation_fails_if_a_member_has_appeared_since_the_preview(fleet: 
     root.restore(root.back_up())
     etag = root.ctl("federation confirm-membership --dry-run -o json").json["etag"]
     fleet.add_controller("planted", region)
-    fleet.advance(seconds=10)
+    fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert "ETAG_MISMATCH" in root.confirm_membership("--etag", etag, code=REJECTED).err
 
@@ -270,7 +270,7 @@ def test_no_key_is_wrapped_until_the_confirmation(
     set_password(root, "original", verb="create")
     root.restore(root.back_up())
     zone = fleet.add_controller("zone", region)
-    fleet.advance(seconds=10)
+    fleet.advance(seconds=RECONNECT_TIME_S)
     assert keys_of(zone) == {domain_key(region)}
 
     root.confirm_membership()
@@ -286,7 +286,7 @@ def test_old_tokens_stay_invalid_and_new_controllers_wait_for_the_confirmation(
     refilled = root.create_token("--user", "carol")
     fleet.advance(seconds=3)
     root.restore(backup)
-    fleet.advance(seconds=10)
+    fleet.advance(seconds=RECONNECT_TIME_S)
 
     def assert_old_tokens_are_rejected() -> None:
         for token in (in_backup, refilled):
@@ -306,7 +306,7 @@ def test_a_new_ca_of_a_child_is_signed_only_after_the_confirmation(fleet: Fleet)
     root, _ = fleet.root, fleet.add_controller("zone")
     root.restore(root.back_up())
     root.ctl("pki rotation start zone")
-    fleet.advance(seconds=15)
+    fleet.advance(seconds=RECONNECT_TIME_S)
     assert "is not signed yet" in root.ctl("get rotation zone").out
 
     root.confirm_membership()
@@ -348,7 +348,7 @@ def test_a_refilled_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> 
     root.restore(backup)
     root.confirm_membership()
     create_policy(root, "global/after-confirmation")
-    fleet.advance(seconds=10)
+    fleet.advance(seconds=RECONNECT_TIME_S)
 
     root.clock_skew_s = -30
     root.restore(backup)
@@ -369,7 +369,7 @@ def test_a_detected_disk_rollback_starts_the_mode(
     snapshot = shutil.copytree(root.data_dir, tmp_path / "snapshot")
     root.start()
     create_policy(root, "global/forgotten")
-    fleet.advance(seconds=10)
+    fleet.advance(seconds=RECONNECT_TIME_S)
     zone.stop()
     root.stop()
     if detector == "witness":
