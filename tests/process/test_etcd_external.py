@@ -18,6 +18,7 @@ from controller.eventlog.errors import LogRefused
 from controller.eventlog.etcd import watch
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd
+from controller.eventlog.etcd.connection import Metadata
 from controller.eventlog.port import CommitAt
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
@@ -59,16 +60,29 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
             pytest.fail("opened the log without a password")
 
 
+@pytest.mark.parametrize(
+    "without_token",
+    [
+        (StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+        (StatusCode.FAILED_PRECONDITION, "etcdserver: user name not found"),
+    ],
+    ids=["password", "password and client certificate"],
+)
 async def test_the_size_is_unknown_if_status_requires_the_root_role(
-    etcd: EtcdProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdProcess,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    without_token: tuple[StatusCode, str],
 ) -> None:
     """Reproduces the behaviour of etcd 3.5.30 on any version."""
     async with opened(etcd.endpoint) as log:
         identity = log.identity
     password = etcd.require_password(PREFIX)
 
-    async def denied(*_: object, **__: object) -> None:
+    async def denied(*_: object, metadata: Metadata, **__: object) -> None:
         code, details = StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"
+        if "token" not in dict(metadata):
+            code, details = without_token
         raise aio.AioRpcError(code, aio.Metadata(), aio.Metadata(), details)
 
     monkeypatch.setattr(rpc, "MaintenanceStub", lambda _: SimpleNamespace(Status=denied))

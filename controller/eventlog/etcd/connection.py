@@ -397,7 +397,7 @@ async def _status_if_permitted(member: Member, token: str | None) -> pb.StatusRe
     call: Awaitable[pb.StatusResponse] = member.maintenance.Status(
         pb.StatusRequest(), timeout=CONNECT_TIMEOUT_S, metadata=_metadata(token)
     )
-    with suppress(TokenStale, AccessRefused):
+    with suppress(TokenStale, EtcdRefused):
         return await _answer(call)
     return None
 

@@ -26,7 +26,7 @@ QUIET_S = 3.0
 async def watch(
     connection: Connection, key: bytes, range_end: bytes, start_revision: int
 ) -> AsyncGenerator[Sequence[pb.Event], None]:
-    """Implements `Etcd.watch`."""
+    """Implements `Etcd.watch`. Raises `Compacted` and `EtcdUnavailable`."""
     request = pb.WatchCreateRequest(
         key=key, range_end=range_end, start_revision=start_revision, fragment=True
     )
