@@ -66,7 +66,7 @@ def read_grant(state: State, domain: str, parent: str) -> Reading[sync_pb2.Signe
 
     The result is cut off at the limits of a grant. It is empty before the first sync.
     """
-    current = (
+    current: Sequence[Write] = (
         *state.siblings(Key(domain, f"controllers/{state.controller}", KEY_GRANT)),
         *state.siblings(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)),
     )

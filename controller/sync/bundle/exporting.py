@@ -102,8 +102,8 @@ class Exporter:
         """
         if self._options.peer.is_parent:
             domain, parent = self.manifest.exporter_domain, self.manifest.audience
-            reading = read_grant(self._replica.state, domain, parent)
-            self._writer.put_grant(await search_log(self._replica, reading))
+            search = read_grant(self._replica.state, domain, parent)
+            self._writer.put_grant(await search_log(self._replica, search))
             digests = await self._payloads.complete()
             self.manifest.held_payloads.extend(digests[:MAX_HELD_PAYLOADS])
         for payload in self._options.payloads.included:
