@@ -5,7 +5,7 @@ Invariant I16: nothing is lost. An event that was in any log when the backup was
 the root's log at the end. All values of a key are kept, except those that the writer of a later value had seen; a
 value written after the repair replaces only what its writer had seen. Exceptions: if a log is restored twice, its
 events may be dropped, because they may have several versions. Then a controller must have told of each. Writes between
-the two repairs may cause conflicts without a reason.
+the two repairs may cause conflicts without a reason. Events of a revoked incarnation may be void.
 
 Invariant I17: a repair ends. Between two restores, a log replaces its version of a stream at most once because of the
 controllers below, and once because of each controller above.
@@ -84,6 +84,8 @@ class Backups:
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: Events that must exist at the end.
         self.kept: set[Event] = set()
+        #: The last origin under which each event was written.
+        self._origins: dict[Event, Origin] = {}
         #: Events that only controllers below held at the second restore of their writer. They may be in the root's log
         #: without an effect, because nobody can tell their version from the one that stands.
         self._below_only: set[Event] = set()
@@ -210,6 +212,7 @@ class Backups:
                 assert write is not None
                 event = _event(stream.domain, write)
                 self.kept.add(event)
+                self._origins[event] = origin
                 if write.aspect == "dropped_events":
                     self._told.append(write.body())
                 if stream.lane is Lane.AUDIT:
@@ -286,6 +289,12 @@ class Backups:
     def check(self) -> None:
         """Raises `InvariantViolated` if something was lost."""
         root = self._fleet.root
+        leader = root.leader
+        assert leader is not None
+        sealed = leader.state.validity.bounds.sealed_incarnation
+        revoked = {e for e, by in self._origins.items() if by.incarnation <= sealed(by.controller)}
+        self.kept -= revoked
+        self._below_only -= revoked
         # Replaced values may leave a log before they reach the root.
         removed = (c.log.complete for c in self._fleet.controllers)
         found = self._events_in(chain(root.log.commits, *removed))
@@ -297,8 +306,6 @@ class Backups:
             raise InvariantViolated(
                 "I16", f"{len(missing)} events are lost and nobody was told, such as {min(missing)}"
             )
-        leader = root.leader
-        assert leader is not None
         really_seen = {event for seen in self.seen.values() for event in seen}
         standing = {
             _event(key.domain, write)

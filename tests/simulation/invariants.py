@@ -14,6 +14,7 @@ from federation.events.merge import concurrent_writes
 from federation.state.deletions import VALUES
 from federation.state.state import State
 from federation.writes.due_records import conflicts_due
+from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Tenure
 from tests.simulation.keys import ROOT, VERIFIER
@@ -68,10 +69,11 @@ class _Void:
 
     def __init__(self, fleet: Fleet, root: State) -> None:
         self._seals: defaultdict[str, list[Any]] = defaultdict(list)
-        for (stream, sequence), write in fleet.history.writes.items():
-            if write.aspect == "stream_sealed" and sequence <= root.received(stream):
-                body = write.body()
-                self._seals[body.controller].append(body)
+        for commit in map(root.validity.truncations.filter_commit, fleet.root.log.commits):
+            for run in commit.runs:
+                for event in map(event_pb2.Event.FromString, run.events):
+                    if event.HasField("stream_sealed"):
+                        self._seals[event.stream_sealed.controller].append(event.stream_sealed)
 
     def last(self, stream: StreamId) -> int | None:
         """Returns the last valid event of a stream, or None if the stream does not end."""

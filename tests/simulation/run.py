@@ -32,8 +32,10 @@ CLOCK_ROUNDS = 2
 #: Share of runs without faults, so that faults do not hide other errors.
 CALM = 0.1
 
-#: Share of runs with restored backups.
+#: Share of runs with restored backups, and the part of it in which controllers are also revoked. Signing keys are not
+#: rotated, because restoring a backup from before a rotation is a known limitation.
 RESTORED = 0.25
+RESTORED_AND_REVOKED = 0.06
 
 #: Share of runs in which children may send only some events.
 LIMITED = 0.25
@@ -50,7 +52,7 @@ NAMESAKES = 0.25
 RETIRING = 0.15
 RETIRING_MS = 2_000
 
-#: Share of the other runs in which a site then moves, unless they have restores, namesakes or a rollout; and for how
+#: Share of the other runs in which a site then moves, unless they have namesakes or a rollout; and for how
 #: long there are writes and faults.
 MOVING = 0.6
 MOVING_MS = 2_500
@@ -97,6 +99,9 @@ def _play(world: World) -> Fleet:
     if fate < RESTORED:
         fleet.backups = Backups(fleet)
         fleet.backups.plan(300, FAULTY_MS - 100)
+        if fate < RESTORED_AND_REVOKED and not has_namesakes:
+            for _ in range(world.between(1, 4)):
+                world.after(world.between(800, FAULTY_MS - 200), Intrigue(fleet).expel)
     elif fate < RESTORED + SHORTENED:
         _plan_intrigue(world, Intrigue(fleet), expels=False)
         Retention(fleet).plan(world.between(1, 12), FAULTY_MS + 500)
@@ -118,7 +123,7 @@ def _play(world: World) -> Fleet:
     namesakes.check()
     if world.happens(RETIRING):
         _play_retirements(world, fleet, clients, faults)
-    elif world.happens(MOVING) and not (fleet.backups or has_namesakes or fleet.rollouts):
+    elif world.happens(MOVING) and not (has_namesakes or fleet.rollouts):
         _play_move(world, fleet, faults)
     fleet.history.figures.events = world.events
     return fleet
