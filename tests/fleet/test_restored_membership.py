@@ -53,6 +53,7 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
 
     root.restore(backup)
     fleet.advance(seconds=RECONNECT_TIME_S)
+    root.ctl("federation confirm-membership --reason reviewed --yes")
     stolen.start()
     fleet.advance(seconds=RECONNECT_TIME_S)
 

@@ -58,6 +58,10 @@ FIRST_SEEDS = {
     "not-reappended": 2,
     "old-versions-return": 13,
     "attempts-stay-behind": 39,
+    "recovery-mode-skipped": 1,
+    "recovery-ends-alone": 1,
+    "late-zones-not-retired": 2,
+    "parent-never-answers": 2,
 }
 
 #: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
