@@ -271,7 +271,7 @@ class Backups:
             record = table.records.get(domain)
             if record is not None and table.is_decided_by(name, record.parent):
                 self._world.trace(f"{name} repeats the transfer of {domain}")
-                leader.submit(partial(_transfer_again, domain=domain), lambda *_: None)
+                leader.submit(partial(repeat_transfer, domain=domain), lambda *_: None)
         return bool(waiting)
 
     # Checking.
@@ -332,7 +332,8 @@ def _event(domain: str, write: Write) -> Event:
     return Event(write.origin.controller, domain, write.stamp, write.subject, write.aspect)
 
 
-def _transfer_again(proposal: Proposal, domain: str) -> None:
+def repeat_transfer(proposal: Proposal, domain: str) -> None:
+    """Starts a new term of a domain under the same master-of-record."""
     state, me = proposal.state, proposal.identity.controller
     master = state.authority.records[domain].master_of_record
     record = transfer(state, me, domain, master, force=True, reason="a restore lost it")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.campaign import SCENARIOS, run_range
+from tests.simulation.disasters.play import play_disaster
 from tests.simulation.planted import PLANTED
 from tests.simulation.run import simulate
 
@@ -36,6 +37,17 @@ def test_some_fleets_hold_every_invariant(scenario: str) -> None:
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
     simulate(seed)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1181, id="a revocation voids a transfer"),
+        pytest.param(1194, id="a root and its region lose the same transfer"),
+    ],
+)
+def test_a_rare_disaster_that_failed_once_holds_every_invariant(seed: int) -> None:
+    play_disaster(seed)
 
 
 def test_an_attempt_ends_although_a_wrong_clock_has_dated_its_link(

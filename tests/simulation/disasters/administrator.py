@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -24,6 +24,7 @@ from federation.writes.stream_revocation import (
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import read_on
 from tests.simulation import duties
+from tests.simulation.backups import repeat_transfer
 from tests.simulation.disasters.fleet import DisasterFleet, leader_of
 from tests.simulation.fleet import Controller
 
@@ -146,6 +147,20 @@ class Administrator:
         if state.keys.is_revoked(zone.name, zone.domain, key_id, state.authority):
             self._submit(self._fleet.victim, partial(self._grant_key, zone=zone))
 
+    def repeat_lost_transfer(self) -> bool:
+        """Repeats a lost or voided transfer that a stream waits for. Returns False if there is none.
+
+        This is the documented remedy for `TERM_UNKNOWN` (docs/how-to/troubleshoot.md).
+        """
+        fleet = self._fleet
+        records = leader_of(fleet.root).state.authority.records
+        for each in fleet.controllers:
+            for domain in _unknown_terms(leader_of(each).state) if each.domain in records else ():
+                master = fleet.by_name[records[records[domain].parent].master_of_record]
+                self._submit(master, partial(repeat_transfer, domain=domain))
+                return True
+        return False
+
     def _retire(self, proposal: Proposal, zone: Controller) -> None:
         self._fleet.stolen.add(zone)
         retirement = authority_pb2.Retirement(domain=zone.domain, reason=reason_for(zone))
@@ -200,6 +215,17 @@ class Administrator:
 def positions_of(state: State) -> dict[StreamId, Position]:
     """Returns how far each stream is valid in a state."""
     return {stream: position_now(held) for stream, held in state.streams.items()}
+
+
+def _unknown_terms(state: State) -> Iterator[str]:
+    """Yields the domains of which a waiting event has seen a later term than the state knows."""
+    tree = state.authority
+    for stream, held in state.streams.items():
+        if held.waiting_reason == "TERM_UNKNOWN" and stream.domain in tree.records:
+            seen = max(write.term for write in held.waiting[0].writes if write)
+            for domain, term in zip(tree.path_of(stream.domain) or (), seen, strict=True):
+                if term > tree.highest_terms[domain]:
+                    yield domain
 
 
 def _confirm(proposal: Proposal) -> None:

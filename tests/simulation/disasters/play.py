@@ -72,6 +72,9 @@ class _Story:
         # The general invariants expect sessions.
         fleet.is_air_gapped = False
         self._settle()
+        for _ in range(fleet.history.figures.transfers + 1):
+            if self._administrator.repeat_lost_transfer():
+                self._settle()
         for each in fleet.controllers[1:]:
             each.is_dismissed = fleet.is_retired(each.domain) and not each.is_linked
         invariants.check_remaining(fleet)
@@ -148,7 +151,7 @@ class _Story:
         tree = leader_of(self._fleet.victim).state.authority
         return zone not in self._fleet.stolen and tree.record_of(zone.domain) is None
 
-    def _work(self, *steps: Callable[[], object]) -> None:
+    def _work(self, *steps: Callable[[], None]) -> None:
         """Runs one period in which `steps` happen among client writes and faults."""
         world = self._world
         self._fleet.healed = False
@@ -157,7 +160,7 @@ class _Story:
             world.after(world.between(0, PERIOD_MS), step)
         world.run_until(world.now_ms + PERIOD_MS)
 
-    def _run(self, command: Callable[[], object]) -> None:
+    def _run(self, command: Callable[[], None]) -> None:
         command()
         self._settle()
 
