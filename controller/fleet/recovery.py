@@ -14,6 +14,10 @@ Catching up with the parent is an exchange of facts, and therefore works the sam
 2. The parent answers with a `CatchUpTarget`, as soon as it is not in recovery mode itself.
 3. The restored controller ends the record when it has applied its streams up to that target.
 
+A domain's key counts the exclusions in its subtree. If a peer returns a key that counted more than the log contains,
+a controller that looks trusted is not. The mode then continues, or resumes, until those exclusions return or an
+administrator confirms the membership in spite of that evidence. At the root, it always takes a confirmation.
+
 A controller without known children is not in the mode, but follows the same steps: its parent may return children that
 joined after the backup. A root without known children ends its record at once, because it trusts no peer. It replaces
 its domain keys, which a forgotten child may hold.
@@ -22,21 +26,22 @@ its domain keys, which a forgotten child may hold.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from copy import deepcopy
 
 from controller.fleet import set_back
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, authority_in
-from federation.errors import InRecoveryMode
+from controller.fleet.secret_keys import lost_exclusion_count, published_key
+from federation.errors import InRecoveryMode, InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import Identity, Key, Lane
+from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
+from federation.events.merge import context_of
 from federation.rules.authority import AuthorityTable
 from federation.state.state import State
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.domains import WriteEvent
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, is_preempted
 from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogSetBack
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
@@ -93,10 +98,26 @@ def predates_restore(state: State, identity: Identity, incarnation: int) -> bool
     return incarnation < latest or set_back.is_unrecorded(state, identity)
 
 
+def must_resume(state: State, domain: str) -> bool:
+    """Returns whether evidence of a lost exclusion has arrived after the recovery of `domain` ended."""
+    return open_record(state, domain) is None and _has_unreviewed_exclusions(state, domain)
+
+
+def _has_unreviewed_exclusions(state: State, domain: str) -> bool:
+    """Returns whether there is evidence of a lost exclusion that no confirmation has taken into account."""
+    record = set_back.latest_record(state, domain)
+    return (
+        record is not None
+        and _generation_before(state, domain, record) > record.reviewed_generation
+        and lost_exclusion_count(state, domain) > 0
+    )
+
+
 def has_due_records(state: State, identity: Identity) -> bool:
     """Returns whether `write_due_records` has anything to write."""
     return (
         set_back.is_unrecorded(state, identity)
+        or must_resume(state, identity.domain)
         or _has_caught_up(state, identity.domain)
         or any(_unanswered_children(state, identity))
     )
@@ -107,14 +128,16 @@ def write_due_records(proposal: Proposal) -> None:
     state, identity = proposal.state, proposal.identity
     if set_back.is_unrecorded(state, identity):
         record_restore(proposal)
+    elif must_resume(state, identity.domain):
+        record = _current_record(proposal)
+        record.ClearField("end_time")
+        message = "a peer returned evidence of a lost retirement or revocation"
+        _write_record(proposal, record, "recovery.resumed", message)
     elif _has_caught_up(state, identity.domain):
-        record = _ended(_current_record(proposal), proposal.wall_ms, replace_key=False)
+        record = _ended_record(proposal, replace_key=False)
         _write_record(proposal, record, "recovery.ended", "caught up with the parent")
     elif unanswered := next(_unanswered_children(state, identity), None):
-        child, record = unanswered
-        target = _target_for(state, identity, child, record)
-        principal = f"controller:{identity.controller}"
-        proposal.write(*_target_key(child.domain), target, principal=principal)
+        _answer(proposal, *unanswered)
 
 
 def record_restore(proposal: Proposal) -> None:
@@ -125,7 +148,7 @@ def record_restore(proposal: Proposal) -> None:
     record = _current_record(proposal)
     is_root = tree.path_of(identity.domain) == (identity.domain,)
     if is_root and not any(controllers_below(tree, identity.domain)):
-        record = _ended(record, proposal.wall_ms, replace_key=True)
+        record = _ended_record(proposal, replace_key=True)
     message = "the log was restored or replaced; events that peers hold will be refilled"
     _write_record(proposal, record, "log.set_back", message)
 
@@ -136,7 +159,7 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     With `replace_key`, the controller's domains get keys that have never been used. Raises the errors of `write`.
     """
     identity = proposal.identity
-    record = _ended(_current_record(proposal), proposal.wall_ms, replace_key=replace_key)
+    record = _ended_record(proposal, replace_key=replace_key)
     write(*set_back.key_of(identity.domain, identity.controller), record)
 
 
@@ -147,13 +170,21 @@ def _current_record(proposal: Proposal) -> LogSetBack:
     return set_back.latest_record(proposal, identity.domain) or LogSetBack()
 
 
-def _ended(record: LogSetBack, now_ms: int, *, replace_key: bool) -> LogSetBack:
-    ended = deepcopy(record)
-    ended.end_time.FromMilliseconds(now_ms)
+def _ended_record(proposal: Proposal, *, replace_key: bool) -> LogSetBack:
+    record, domain = _current_record(proposal), proposal.identity.domain
+    record.end_time.FromMilliseconds(proposal.wall_ms)
+    record.reviewed_generation = _generation_before(proposal.state, domain, record)
     if replace_key:
         # A plain counter would repeat an epoch that the restore has lost.
-        ended.key_epoch = max(now_ms, record.key_epoch + 1)
-    return ended
+        record.key_epoch = max(proposal.wall_ms, record.key_epoch + 1)
+    return record
+
+
+def _generation_before(state: State, domain: str, record: LogSetBack) -> int:
+    """Returns the highest generation of the domain's keys that were published before a restore."""
+    writes = state.siblings(published_key(domain))
+    earlier = (each for each in writes if each.origin.incarnation < record.incarnation)
+    return max((each.body().generation for each in earlier), default=0)
 
 
 def _write_record(proposal: Proposal, record: LogSetBack, action: str, message: str) -> None:
@@ -176,7 +207,8 @@ def _target_key(domain: str) -> Key[CatchUpTarget]:
 
 def _answers_to(state: State, domain: str, record: LogSetBack) -> list[CatchUpTarget]:
     targets = (write.body() for write in state.siblings(_target_key(domain)))
-    return [t for t in targets if (t.incarnation, t.time) == (record.incarnation, record.time)]
+    restore = record.incarnation, record.time.ToMilliseconds()
+    return [t for t in targets if (t.incarnation, t.time.ToMilliseconds()) == restore]
 
 
 def _has_caught_up(state: State, domain: str) -> bool:
@@ -185,22 +217,46 @@ def _has_caught_up(state: State, domain: str) -> bool:
         return stream is not None and stream.applied >= position.sequence
 
     record = open_record(state, domain)
-    return record is not None and any(
-        all(map(is_applied, target.positions)) for target in _answers_to(state, domain, record)
-    )
+    targets = _answers_to(state, domain, record) if record is not None else []
+    is_reached = any(not t.too_large and all(map(is_applied, t.positions)) for t in targets)
+    return is_reached and not _has_unreviewed_exclusions(state, domain)
 
 
 def _unanswered_children(
     state: State, identity: Identity
 ) -> Iterator[tuple[AuthorityRecord, LogSetBack]]:
+    """Yields the children to answer, least recently written to first, so that none can starve the others."""
     if is_recovering(state, identity):
         return
-    tree = state.authority
-    for parent in sorted(tree.domains_represented_by(identity.controller)):
-        for domain in tree.children_of(parent):
-            record = open_record(state, domain)
-            if record is not None and not _answers_to(state, domain, record):
-                yield tree.records[domain], record
+    tree, origin = state.authority, Origin(identity.controller, identity.incarnation)
+
+    def last_write_offset(domain: str) -> int:
+        held = state.streams.get(StreamId(domain, origin, CATCH_UP_TARGET.lane))
+        return held.index.offset_holding(held.received) if held and held.received else 0
+
+    parents = sorted(tree.domains_represented_by(identity.controller))
+    children = (domain for parent in parents for domain in tree.children_of(parent))
+    for domain in sorted(children, key=last_write_offset):
+        record = open_record(state, domain)
+        if (
+            record is not None
+            and not _answers_to(state, domain, record)
+            and not is_preempted(state, _target_key(domain), origin)
+        ):
+            yield tree.records[domain], record
+
+
+def _answer(proposal: Proposal, child: AuthorityRecord, record: LogSetBack) -> None:
+    state, key = proposal.state, _target_key(child.domain)
+    # Replacing a value that the child wrote would inherit its context, which can have any size.
+    own = tuple(each for each in state.siblings(key) if each.origin.controller == state.controller)
+    principal, context = f"controller:{state.controller}", context_of(own)
+    target = _target_for(state, proposal.identity, child, record)
+    try:
+        proposal.write(*key, target, principal=principal, context=context)
+    except InvalidWrite:
+        target = CatchUpTarget(incarnation=target.incarnation, time=target.time, too_large=True)
+        proposal.write(*key, target, principal=principal, context=context)
 
 
 def _target_for(
@@ -215,7 +271,8 @@ def _target_for(
         state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain
     )
     deeper = {(each.controller, each.domain) for each in controllers_below(tree, child.domain)}
-    target = CatchUpTarget(incarnation=record.incarnation, time=record.time)
+    target = CatchUpTarget(incarnation=record.incarnation)
+    target.time.FromMilliseconds(record.time.ToMilliseconds())
     for stream, held in state.streams.items():
         is_own_domain = (stream.origin.controller, stream.domain) in deeper
         if (

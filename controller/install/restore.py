@@ -162,6 +162,7 @@ def _print_restored(restored: Restored, config: ControllerConfig) -> None:
         catch_up = "it has caught up with its parent, or " if config.parent else ""
         click.echo(
             "existing join tokens are no longer valid\n"
+            "certificates and roles that were revoked after the backup work again until a peer returns the revocation\n"
             "if the controller has children, it starts in recovery mode, and rejects new domain secrets and new "
             f"controllers until {catch_up}you confirm the membership. Review it with:\n  {PREVIEW_COMMAND}"
         )

@@ -17,8 +17,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from federation.errors import InvalidWrite, WrongState
-from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT
-from federation.events.chain import chain_start
+from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT, STREAM_SEALED
+from federation.events.chain import chain_start, extend
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import State
@@ -27,7 +27,6 @@ from federation.sync.name_claims import serves_another
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Head, Receipt, check_shape
-from federation.writes.run_verification import verify_run
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 
 #: Limits of a grant. Usually it is one run of about 2 KiB, but sync may have joined that run with later events.
@@ -49,6 +48,8 @@ class Grant:
     key: facts_pb2.KeyGrant
     #: The signed events, oldest first.
     runs: Sequence[event_pb2.Run]
+    #: The child's highest incarnation that these events revoke, or 0.
+    revoked_incarnation: int
 
     @property
     def domain(self) -> str:
@@ -100,7 +101,9 @@ def verify_grant(state: State, own_domain: str, signed: sync_pb2.SignedGrant) ->
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the grant does not declare a child of {own_domain}")
-    return Grant(keys[-1], tuple(signed.runs))
+    seals = (write.body() for write in writes if write.aspect == STREAM_SEALED)
+    revoked = max((seal.incarnation for seal in seals), default=0)
+    return Grant(keys[-1], tuple(signed.runs), revoked)
 
 
 def why_inadmissible(state: State, grant: Grant) -> str:
@@ -150,12 +153,12 @@ def _verified_writes(
         check_shape(stream, run)
         head = heads.get(stream) or Head(0, chain_start(stream))
         first, last = head.received + 1, run.seal.sequence
-        verified = verify_run(stream, run, head.chain_hash, state.keys, state.decoder)
         if (
             (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
             or stream.origin.controller != state.controller
             or run.first_sequence != first
-            or not verified.is_seal_valid
+            or not state.keys.is_seal_valid(stream, run.seal)
+            or extend(head.chain_hash, run.events) != run.seal.chain_hash
             or state.keys.check_entitlement(
                 stream, own_domain, first, last, run.seal.key_id, state.authority
             )
@@ -163,7 +166,8 @@ def _verified_writes(
         ):
             raise GrantRejected(f"the grant is not signed by a valid key of {state.controller}")
         heads[stream] = Head(last, run.seal.chain_hash)
-        yield from filter(None, verified.writes or ())
+        # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
+        yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
 
 
 def _is_held(state: State, run: event_pb2.Run) -> bool:

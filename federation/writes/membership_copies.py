@@ -26,11 +26,11 @@ from federation.events.aspects import (
     REVOCATION,
     STREAM_SEALED,
 )
-from federation.events.causality import covers, has_seen, join
+from federation.events.causality import covers, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin, StreamId
 from federation.state.state import Applied, State
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import MAX_EVENT_BYTES, Proposal, is_preempted
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
@@ -49,6 +49,9 @@ _COLLECTIONS: dict[Aspect, str] = {
 
 #: Number of keys that one call examines, so that thousands of revocations do not block the caller.
 BATCH_SIZE = 64
+
+#: Size of the largest decision whose copy, with its padding and headers, still fits into an event.
+MAX_DECISION_BYTES = MAX_EVENT_BYTES - 2048
 
 
 class Cipher(Protocol):
@@ -86,12 +89,21 @@ class MembershipCopies:
         self._orphans: dict[Key, Decision] = {}
 
     def note(self, applied: Applied) -> None:
-        """Queues the decisions and copies that a commit has changed."""
+        """Queues the decisions and copies that a commit has changed.
+
+        Key distribution waits for the queue, so the writes of a downstream controller must not be able to fill it.
+        """
         if not self._is_loaded:
             return
-        keys = applied.of(*_COLLECTIONS)
-        if keys or applied.authority_changed:
-            self._pending.update(dict.fromkeys([*keys, *self._orphans]))
+        for key in applied.of(*_COLLECTIONS):
+            is_copy = key.aspect == MEMBERSHIP_COPY
+            is_relevant = key.domain == self._own_domain if is_copy else bool(self._uncopied(key))
+            if is_relevant:
+                self._pending[key] = None
+        if applied.authority_changed or applied.of(MEMBERSHIP_COPY):
+            for copy, (key, _) in self._orphans.items():
+                if key.aspect == RETIREMENT or self._state.authority.path_of(key.domain):
+                    self._pending[copy] = None
 
     def has_work(self) -> bool:
         """Returns whether `write_due` must be called. Until then, the state may trust a revoked controller."""
@@ -161,6 +173,7 @@ class MembershipCopies:
             Decision(key, write)
             for write in state.siblings(key)
             if write.origin.controller in state.authority.controllers_above(self._own_domain)
+            and len(write.raw) <= MAX_DECISION_BYTES
             and _is_decision(write)
             and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
         ]
@@ -235,9 +248,7 @@ def _is_lost(state: State, decision: Decision) -> bool:
     values = state.siblings(key)
     if any(each.stamp == write.stamp or covers(each.context, write.dot) for each in values):
         return False
-    # A forged context can supersede this controller's next write in advance. Reinstating would then never end.
-    own = StreamId(key.domain, Origin(state.controller, state.own_incarnation()), Lane.CONTROL)
-    return not any(has_seen(each.context, own.origin, state.received(own) + 1) for each in values)
+    return not is_preempted(state, key, Origin(state.controller, state.own_incarnation()))
 
 
 def _reinstate(proposal: Proposal, decision: Decision) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
-from federation.events.causality import Context, covers
+from federation.events.causality import Context, covers, has_seen
 from federation.events.chain import Signer, key_id_of, sealed_runs
 from federation.events.clock import HybridClock
 from federation.events.codec import (
@@ -27,7 +27,17 @@ from federation.events.codec import (
     with_audit_stamp,
     with_context,
 )
-from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
+from federation.events.identifiers import (
+    Aspect,
+    B,
+    Dot,
+    Identity,
+    Key,
+    Lane,
+    Origin,
+    StreamId,
+    as_key,
+)
 from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
 from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedRun, own_stream
@@ -57,6 +67,15 @@ RUN_OVERHEAD_BYTES = 384
 
 #: Size of `Event.audit_stamp`, which is added when the commit is built.
 AUDIT_STAMP_BYTES = 9
+
+
+def is_preempted(state: State, key: Key, origin: Origin) -> bool:
+    """Returns whether a value of `key` has a forged context that supersedes the next write of `origin` in advance.
+
+    That write would have no effect, so a reconciler would repeat it forever.
+    """
+    sequence = state.received(own_stream(key.domain, origin, key.aspect)) + 1
+    return any(has_seen(each.context, origin, sequence) for each in state.siblings(key))
 
 
 class Built(NamedTuple):

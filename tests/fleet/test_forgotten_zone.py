@@ -129,6 +129,8 @@ def test_a_zone_that_was_rebuilt_after_the_backup_displaces_its_old_host_again(
     root.restore(backup)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
+    assert "REPLACED" in root.confirm_membership("--dry-run").out
+    assert "--admit zone-control" in root.confirm_membership(code=4).err
     root.confirm_membership("--admit", "zone")
     fleet.advance(seconds=RECONNECT_TIME_S)
 

@@ -157,6 +157,35 @@ def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fl
     assert domain_key(root) != stolen_key
 
 
+def test_late_evidence_of_a_lost_exclusion_resumes_the_mode(
+    fleet: Fleet, keys_of: Callable[[Controller], set[str]]
+) -> None:
+    root, sibling = fleet.root, fleet.add_controller("sibling")
+    region = fleet.add_controller("region", level="regional")
+    stolen = fleet.add_controller("stolen", region)
+    set_password(root, "original", verb="create")
+    fleet.advance(seconds=3)
+    stolen_keys, backups = keys_of(stolen), {each: each.back_up() for each in (root, region)}
+    stolen.stop()
+    region.ctl("federation retire stolen --force --yes --reason stolen")
+    fleet.advance(seconds=3)
+    sibling.stop()
+    region.stop()
+    for controller, backup in backups.items():
+        controller.restore(backup)
+    root.confirm_membership()
+
+    sibling.start()
+    fleet.advance(seconds=5)
+
+    assert keys_of(stolen) == stolen_keys
+    assert is_recovering(root)
+    root.confirm_membership("--exclude=stolen")
+    fleet.advance(seconds=3)
+    assert not is_recovering(root)
+    assert keys_of(stolen) == stolen_keys
+
+
 def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     operator = fleet.add_user("olga", "operator")
@@ -170,7 +199,9 @@ def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fl
         fleet.credentials_of("forged"),
     )
 
-    assert "confirm-membership" in root.restore(root.back_up()).out
+    advice = root.restore(root.back_up()).out
+    assert "confirm-membership" in advice
+    assert "revoked after the backup" in advice
     assert is_recovering(root)
     root.restart()
     fleet.advance(seconds=10)

@@ -12,7 +12,7 @@ from controller.features.peers.signing_keys import valid_positions
 from controller.fleet import recovery, set_back
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import ETAG_DIGITS
-from controller.fleet.secret_keys import lost_exclusion_count
+from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag
@@ -23,7 +23,7 @@ from controller.rpc.services import Part
 from controller.rpc.writes import write
 from controller.sync.pending_grants import PendingGrants, lost_children
 from federation.errors import InvalidField, NotFound, WrongState
-from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, STREAM_SEALED
+from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
 from federation.state.state import Applied, State
 from federation.sync.grants import Grant, admit
@@ -53,6 +53,7 @@ class RecoveryReconciler(Reconciler[str]):
         if (
             applied.authority_changed
             or applied.of(LOG_SET_BACK, CATCH_UP_TARGET)
+            or published_key(self.replica.identity.domain) in applied.of(SECRET_KEY)
             or (self._is_catching_up and any(s.lane is Lane.CONTROL for s in applied.streams))
         ):
             self.begin()
@@ -83,7 +84,7 @@ class MembershipConfirmation(Part):
         The write is never forwarded, and needs no autonomy in recovery mode: it exists for a controller that cannot ask
         its parent. Raises `InvalidField`, `NotFound` for an unknown controller, `EtagMismatch` if the membership has
         changed, `AutonomyLacking`, and `WrongState` if writes are to be voided although no restore was detected,
-        or if a child cannot be admitted.
+        if a child cannot be admitted, or if a replaced child is neither admitted nor excluded.
         """
         _check_request(request)
         replica, domain = self._replica, self._own_domain
@@ -100,10 +101,14 @@ class MembershipConfirmation(Part):
             if member.excluded:
                 raise InvalidField("admit", f"names {member.controller}, which is also excluded")
             member.admitted = True
+        if not request.validate_only:
+            _check_replacements_decided(preview.members)
         seals = await self._seals(preview, excluded, reason) if request.void_writes else []
 
         def decide(context: WriteContext) -> None:
-            check_etag(request.etag or preview.etag, _etag_of(self._members()), "the membership")
+            check_etag(
+                request.etag or preview.etag, self._etag_of(self._members()), "the membership"
+            )
             if (excluded or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
@@ -131,7 +136,7 @@ class MembershipConfirmation(Part):
             recovery_mode=self._replica.is_recovering,
             members=members,
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
-            etag=_etag_of(members),
+            etag=self._etag_of(members),
         )
         record = set_back.latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):
@@ -140,6 +145,11 @@ class MembershipConfirmation(Part):
             for member in preview.members:
                 member.events_since_restore = counts[member.controller]
         return preview
+
+    def _etag_of(self, members: Iterable[Member]) -> str:
+        lines = [f"{m.domain} {m.controller} {m.state} {m.grant_presented}" for m in members]
+        lines.append(str(lost_exclusion_count(self._state, self._own_domain)))
+        return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:ETAG_DIGITS]
 
     def _restore_children(
         self, context: WriteContext, caller: Caller, members: Sequence[Member]
@@ -176,6 +186,8 @@ class MembershipConfirmation(Part):
     def _members(self) -> list[Member]:
         state, members = self._state, []
         sealed = state.validity.bounds.sealed_incarnation
+        pending = self._grants.pending()
+        replaced = {name for name, g in pending.items() if g.revoked_incarnation > sealed(name)}
         regranted = {
             grant.controller
             for grant in state.keys.grants()
@@ -187,10 +199,11 @@ class MembershipConfirmation(Part):
                 member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED
             elif sealed(each.controller) and each.controller not in regranted:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REVOKED
+            elif each.controller in replaced:
+                member.state = controller_pb2.MEMBERSHIP_STATE_REPLACED
             else:
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
             members.append(member)
-        pending = self._grants.pending()
         lost = {each.domain: each.controller for each in lost_children(self._replica)}
         lost |= {each.domain: each.controller for each in pending.values()}
         missing = controller_pb2.MEMBERSHIP_STATE_MISSING
@@ -239,6 +252,16 @@ def _not_admissible(member: Member) -> WrongState:
     return WrongState(f"{member.controller} is {state}, and cannot be admitted")
 
 
+def _check_replacements_decided(members: Iterable[Member]) -> None:
+    for member in members:
+        is_decided = member.admitted or member.excluded
+        if member.state == controller_pb2.MEMBERSHIP_STATE_REPLACED and not is_decided:
+            raise WrongState(
+                f"{member.controller} was replaced after the backup, and this confirmation would trust its old host",
+                next_step=f"add --admit {member.controller} to trust only the new host, or exclude it",
+            )
+
+
 def _check_request(request: controller_pb2.ConfirmMembershipRequest) -> None:
     check_text(request.reason, "reason")
     if not (request.reason or request.validate_only):
@@ -265,13 +288,6 @@ def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[M
             )
         found[matches[0].domain] = matches[0]
     return list(found.values())
-
-
-def _etag_of(members: Iterable[Member]) -> str:
-    listing = "\n".join(
-        f"{each.domain} {each.controller} {each.state} {each.grant_presented}" for each in members
-    )
-    return hashlib.sha256(listing.encode()).hexdigest()[:ETAG_DIGITS]
 
 
 def _count_events_since(state: State, since_ms: int) -> Counter[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from controller.fleet.recovery import must_resume
 from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
 from controller.pki.domain_keys import DomainKeys, new_seed, wrapped
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
@@ -111,7 +112,9 @@ class SecretKeyReconciler(Reconciler[str]):
         return None
 
     def _write(self, action: str, fact: Key, name: str, body: Any, proposal: Proposal) -> None:
-        if fact.domain in self.state.authority.records and not self.replica.is_recovering:
+        if self.replica.is_recovering or must_resume(self.state, self._domain):
+            return  # Recovery mode has started since `reconcile`, or is about to resume.
+        if fact.domain in self.state.authority.records:
             proposal.write(*fact, body, principal=self.principal)
             record = AuditRecord(
                 action=action, resource=f"domains/{fact.domain}", details={"key": name}

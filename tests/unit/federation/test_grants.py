@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
 from federation.events.chain import seal
-from federation.events.codec import stream_from_message
+from federation.events.codec import EventDecoder, stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
@@ -77,6 +78,16 @@ def test_a_damaged_grant_is_rejected(
     damage(grant)
     with pytest.raises(GrantRejected, match=error):
         verify_grant(root.state, ROOT, grant)
+
+
+def test_the_events_of_an_unsigned_grant_are_not_decoded(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    grant = grant_of(zone, root)
+    grant.runs[0].seal.ClearField("signature")
+    with mock.patch.object(EventDecoder, "decode_run") as decode, pytest.raises(GrantRejected):
+        verify_grant(root.state, ROOT, grant)
+    decode.assert_not_called()
 
 
 def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> None:

@@ -11,6 +11,7 @@ from federation.events.causality import Context
 from federation.events.identifiers import Dot, Key, Origin
 from federation.state.retirement import retirement_key
 from federation.writes.membership_copies import BATCH_SIZE, MembershipCopies
+from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -161,6 +162,38 @@ def test_a_forged_context_does_not_cause_endless_writes(
     reconcile(root)
 
     assert len(root.commits) <= before + 1
+
+
+def test_the_writes_of_a_child_cause_no_work(
+    root: MemoryController, zone: MemoryController
+) -> None:
+    copies = reconcile(root)
+
+    def flood(proposal: Proposal) -> None:
+        for number in range(2 * BATCH_SIZE):
+            spec, copy = revocation_pb2.RevocationSpec(), event_pb2.MembershipCopy()
+            proposal.write("zone", f"revocations/{number}", REVOCATION, spec, principal="")
+            proposal.write(
+                "zone", f"membership-copies/{number}", MEMBERSHIP_COPY, copy, principal=""
+            )
+
+    zone.submit(flood)
+    root.receive_from(zone)
+    assert root.last_applied is not None
+    copies.note(root.last_applied)
+
+    assert not copies.has_work()
+
+
+@pytest.mark.usefixtures("zone")
+def test_a_decision_that_is_too_large_to_copy_does_not_block_others(root: MemoryController) -> None:
+    revoke(root, "bob", "x" * (MAX_EVENT_BYTES - 100))
+    revoke(root, "carol")
+    before = len(copies_at(root))
+
+    reconcile(root)
+
+    assert len(copies_at(root)) == before + 1
 
 
 def test_a_voided_decision_is_not_reinstated(root: MemoryController) -> None:

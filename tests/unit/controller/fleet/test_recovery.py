@@ -1,0 +1,102 @@
+"""Catching up with the parent after a restore, also beside a hostile or very large sibling."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet import recovery
+from controller.fleet.secret_keys import published_key
+from federation.events.aspects import CATCH_UP_TARGET
+from federation.events.identifiers import Dot, Key, Origin
+from souverix.internal.v1.facts_pb2 import CatchUpTarget
+from souverix.v1.secret_pb2 import SecretKey
+from tests.federation_fixture import MemoryController, controller_below, root_controller
+
+
+def reconcile(at: MemoryController) -> None:
+    for _ in range(5):
+        if not recovery.has_due_records(at.state, at.identity):
+            return
+        at.submit(recovery.write_due_records)
+    raise AssertionError("the work does not end")
+
+
+def report_restore(child: MemoryController, parent: MemoryController) -> None:
+    child.go_on_after(child.identity.incarnation)
+    reconcile(child)
+    parent.receive_from(child)
+
+
+def catches_up(child: MemoryController, parent: MemoryController) -> bool:
+    child.receive_from(parent)
+    reconcile(child)
+    return recovery.open_record(child.state, child.identity.domain) is None
+
+
+@pytest.fixture
+def root() -> MemoryController:
+    return root_controller()
+
+
+@pytest.fixture
+def region(root: MemoryController) -> MemoryController:
+    return controller_below(root, "region-control", "region")
+
+
+@pytest.fixture
+def sibling(root: MemoryController) -> MemoryController:
+    child = controller_below(root, "sibling-control", "sibling")
+    report_restore(child, root)
+    return child
+
+
+def test_catching_up_does_not_end_the_mode_while_an_exclusion_is_known_to_be_lost(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.submit(
+        lambda p: p.write(*published_key("region"), SecretKey(generation=1), principal="")
+    )
+    report_restore(region, root)
+    reconcile(root)
+
+    assert not catches_up(region, root)
+
+
+def test_a_forged_context_does_not_cause_endless_answers(
+    root: MemoryController, region: MemoryController, sibling: MemoryController
+) -> None:
+    key = Key("region", "recoveries/region", CATCH_UP_TARGET)
+    future = (Dot(Origin(root.name, 1), 10**9),)
+    region.submit(lambda p: p.write(*key, CatchUpTarget(), principal="", context=future))
+    report_restore(region, root)
+
+    reconcile(root)
+
+    assert catches_up(sibling, root)
+
+
+def test_a_child_that_keeps_reporting_restores_does_not_starve_its_sibling(
+    root: MemoryController, region: MemoryController, sibling: MemoryController
+) -> None:
+    for _ in range(2):
+        report_restore(region, root)
+        root.submit(recovery.write_due_records)
+
+    assert catches_up(sibling, root)
+
+
+def test_an_oversized_target_neither_ends_the_mode_nor_blocks_a_sibling(
+    root: MemoryController,
+    region: MemoryController,
+    sibling: MemoryController,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for number in range(20):
+        region.declare(f"zone-{number}", "region")
+    report_restore(region, root)
+    monkeypatch.setattr("federation.writes.proposal.MAX_EVENT_BYTES", 512)
+
+    reconcile(root)
+
+    assert catches_up(sibling, root)
+    assert not catches_up(region, root)
