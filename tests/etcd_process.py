@@ -63,7 +63,7 @@ class EtcdProcess:
         """The major and minor version."""
         return release_series(str(self._binary))
 
-    def ctl(self, *arguments: str) -> str:
+    def etcdctl(self, *arguments: str) -> str:
         """Runs etcdctl as the operator, without TLS, and returns its output."""
         options = (f"--endpoints={self.endpoint}", "--dial-timeout=60s", "--command-timeout=60s")
         return _run("etcdctl", *options, *self._login, *arguments)
@@ -78,13 +78,13 @@ class EtcdProcess:
             "user grant-role souverix souverix",
             "auth enable",
         ):
-            self.ctl(*command.split())
+            self.etcdctl(*command.split())
         self._login = ["--user=root:example"]
         return Password("souverix", "example")
 
     def save_snapshot(self, name: str) -> None:
         """Saves a snapshot beside the data directory."""
-        self.ctl("snapshot", "save", str(self.data.with_name(f"{name}.db")))
+        self.etcdctl("snapshot", "save", str(self.data.with_name(f"{name}.db")))
 
     def restore_snapshot(self, name: str, *flags: str) -> None:
         """Kills etcd, replaces its data by `snapshot restore` with the flags, and starts it again."""

@@ -13,8 +13,8 @@ from controller.pki.key_store import KeyStore
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import config_of
 from tests.fleet.replication import create_policy, restore_snapshot, take_snapshot
-from tests.fleet.test_secrets import config_of
 
 SBOM = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": []}
 CREATE_ARTIFACT = "create artifact --kind package --component app --component-version"

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
-from typing import Any
-
 import pytest
 
 from souverix.v1 import (
     drift_pb2,
 )
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.node_config import config_file, config_of
 from tests.fleet.runtime import Host
 from tests.process.secret_search import files_with, shows
 
@@ -54,14 +51,6 @@ def apply_policies(fleet: Fleet) -> None:
     fleet.root.ctl("apply --yes -f", file)
     fleet.advance(seconds=5)
     fleet.root.ctl("diff -f", file)
-
-
-def config_file(node: Host) -> Path:
-    return node.data_dir / "config/default.json"
-
-
-def config_of(node: Host) -> Any:
-    return json.loads(config_file(node).read_text())
 
 
 def assert_only_on(fleet: Fleet, secret: str, *nodes: Host) -> None:

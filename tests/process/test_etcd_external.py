@@ -103,7 +103,7 @@ async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> N
         await log.trim(lease.leadership, await log.start(), head)
         await log.reclaim()
 
-    assert etcd.ctl("get", "other", f"--rev={revision}").split() == ["other", "old"]
+    assert etcd.etcdctl("get", "other", f"--rev={revision}").split() == ["other", "old"]
 
 
 async def test_the_quota_is_true_or_unknown(etcd: EtcdProcess) -> None:
@@ -121,7 +121,7 @@ async def test_a_learner_among_the_endpoints_is_skipped(
     with_password: bool,
 ) -> None:
     learner = EtcdProcess(start_process, etcd_binary, tmp_path / "learner", name="learner")
-    etcd.ctl("member", "add", learner.name, "--learner", f"--peer-urls={learner.peer_url}")
+    etcd.etcdctl("member", "add", learner.name, "--learner", f"--peer-urls={learner.peer_url}")
     learner.join([etcd, learner], "existing")
     learner.start()
     password = etcd.require_password(PREFIX) if with_password else None

@@ -42,6 +42,7 @@ async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
     await log.open(bytes(NONCE_BYTES))
     await append(log, b"one", b"two", b"three")
     replica = Replica(config, log, signer, Links())
+    await replica.continuity.open()
     payloads = PayloadStore(tmp_path / "payloads", 1 << 20)
     yield BackupSources(replica, BlobStore(tmp_path / "values"), payloads, None)
     await log.close()
