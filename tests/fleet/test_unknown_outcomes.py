@@ -14,8 +14,10 @@ from controller.replica.writes import WriteCall, Writer
 from controller.sync.bundle.importing import Importer
 from souverix.cli.exit_codes import ExitCode
 from souverix.dial.status import reason_of
+from souverix.v1.command_pb2 import ListCommandsRequest
 from souverix.v1.node_pb2 import BatchCreateNodesRequest, CreateNodeRequest
 from souverix.v1.signing_key_pb2 import RotateSigningKeyRequest
+from tests.fleet.console import console_page
 from tests.fleet.fleet import ROOT, Fleet
 
 
@@ -70,3 +72,24 @@ def test_a_bulk_change_separates_unknown_outcomes_from_rejections(fleet: Fleet) 
         )
 
     assert (output.json["refused"], output.json["outcomeUnknown"]) == ({}, ["edge-1"])
+
+
+def test_the_console_reports_an_unknown_outcome_and_repeating_the_form_writes_once(
+    fleet: Fleet,
+) -> None:
+    fleet.add_node("edge-1")
+    execute, writes = Writer.execute, list[WriteCall]()
+
+    async def lose_reply(writer: Writer, call: WriteCall) -> Any:
+        result = await execute(writer, call)
+        if call.validate_only:
+            return result
+        writes.append(call)
+        raise RuntimeError("broken")
+
+    with patch.object(Writer, "execute", lose_reply):
+        page = console_page(fleet, "/do/ping?name=nodes/edge-1", {}, {}, {})
+
+    assert "its outcome is unknown. It is safe to repeat." in page.text
+    assert len(writes) == 2
+    assert len(fleet.root.api.ListCommands(ListCommandsRequest()).commands) == 1

@@ -89,7 +89,7 @@ class _Calls:
             )
             request.request_id = hashlib.sha256(content.encode()).hexdigest()[:32]
         try:
-            reply = self._wait(self._client.call(request))
+            reply = self._wait(self._client.call(request), is_write=bool(self._write_id))
         except Refused as refused:
             if name:
                 self._outcome.failures[name] = refused
@@ -108,21 +108,20 @@ class _Calls:
             )
         return reply
 
-    def _wait(self, call: Coroutine[Any, Any, Any]) -> Any:
+    def _wait(self, call: Coroutine[Any, Any, Any], *, is_write: bool = False) -> Any:
         left_s = self._end_s - time.monotonic()
+        timed_out = WaitedTooLong("the time was up", "repeat this for what is left")
         if left_s <= 0:
             call.close()
-            raise WaitedTooLong("the time was up", "repeat this for what is left")
+            raise timed_out
         # The task inherits this thread's context, and with it the reason for the audit log.
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
             return future.result(left_s)
         except TimeoutError as error:
             future.cancel()
-            raise WaitedTooLong(
-                "the time was up, and the outcome of the last call is unknown",
-                "look at what has changed, and repeat this for what is left",
-            ) from error
+            timed_out.outcome_unknown = is_write
+            raise timed_out from error
 
 
 class _Warnings(Output):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -95,6 +96,14 @@ async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPat
         await running.run(
             Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {}
         )
+
+
+@pytest.mark.parametrize("write_id", ["", "confirmed"], ids=["preview", "write"])
+async def test_only_a_write_that_times_out_has_an_unknown_outcome(write_id: str) -> None:
+    client = AsyncMock(call=AsyncMock(side_effect=TimeoutError))
+    with pytest.raises(WaitedTooLong) as failure:
+        await running.run(client, CommandLine(FORMS["ping"]), {"a": ["a"]}, {}, write_id)
+    assert failure.value.outcome_unknown == bool(write_id)
 
 
 def test_no_form_speaks_of_the_command_line() -> None:
