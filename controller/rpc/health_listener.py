@@ -76,7 +76,8 @@ class HealthListener:
             with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     request = await reader.readuntil(b"\r\n\r\n")
-                status = self._status_of(request.decode("latin-1").partition(" ")[2].split(" ")[0])
+                target = request.decode("latin-1").partition(" ")[2].split(" ")[0]
+                status = self._status_of(target.partition("?")[0])
                 if not writer.is_closing():
                     writer.write(
                         f"HTTP/1.1 {status.value} {status.phrase}\r\n"

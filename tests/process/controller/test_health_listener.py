@@ -45,3 +45,28 @@ async def test_a_check_evicts_the_oldest_idle_connection(monkeypatch: pytest.Mon
         assert await _passing(f"127.0.0.1:{port}") == ["/livez"]
         oldest, _ = idle[0]
         assert await oldest.read() == b""
+
+
+@pytest.mark.parametrize(
+    ("sent", "status_line"),
+    [
+        (b"OPTIONS /livez HTTP/1.0\r\n\r\n", b"HTTP/1.1 200 OK"),
+        (b"GET /livez?source=probe HTTP/1.1\r\n\r\n", b"HTTP/1.1 200 OK"),
+        (b"\xff\x00\r\n\r\n", b"HTTP/1.1 404 Not Found"),
+        (b"GET /livez", b""),
+        (b"x" * 2 * health_listener.MAX_REQUEST_BYTES, b""),
+    ],
+    ids=["HTTP 1.0", "query", "not HTTP", "truncated", "too long"],
+)
+async def test_unusual_requests(
+    sent: bytes, status_line: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    port = free_port()
+    with closing(HealthListener(Mock(), f"127.0.0.1:{port}")) as listener:
+        await listener.open()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with closing(writer):
+            writer.write(sent)
+            writer.write_eof()
+            assert (await reader.readline()).strip() == status_line
+    assert "Traceback" not in caplog.text
