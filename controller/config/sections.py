@@ -125,6 +125,9 @@ class LogSection:
     #: is an eighth of etcd's default quota: etcd's file also holds what is not compacted yet, and never shrinks on a
     #: shared etcd.
     budget_mib: Annotated[float, at_least(1)] = 256.0
+    #: Quota of an external etcd that does not report it (3.4 and 3.5), in GiB. It only decides when the controller
+    #: warns. The default is etcd's.
+    assumed_quota_gib: Annotated[float, at_least(0.01)] = 2.0
     #: Directory of the archive. Replicas on one machine may share it. Empty: a directory in data_dir.
     archive_dir: str = ""
     #: Id of a lost log that the root's controller may give up, as its refusal to start names it. No other log is given

@@ -20,8 +20,6 @@ class Layout:
         self.token_base = f"{prefix}/token-base".encode()
         #: Names the store from which a log is being copied here.
         self.incoming = f"{prefix}/incoming".encode()
-        #: The highest incarnation that a replica has chosen after detecting a restore.
-        self.incarnation = f"{prefix}/incarnation".encode()
         #: Where the log ends.
         self.head = f"{prefix}/head".encode()
         #: Where etcd's part of the log begins; absent if that is the first commit.
@@ -40,6 +38,10 @@ class Layout:
     def commit(self, offset: int) -> bytes:
         """Return the key of the commit at an offset."""
         return b"%s%016x" % (self.commits, offset)
+
+    def incarnation(self, cluster_id: int) -> bytes:
+        """Return the key of the highest incarnation that a replica has chosen after a restore into this cluster."""
+        return f"{self.prefix}/incarnation/{cluster_id:016x}".encode()
 
     def offset_of(self, key: bytes) -> int:
         """Return the offset of a commit's key. Raises LogCorrupt."""

@@ -331,7 +331,13 @@ class EtcdLog:
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
         refusal = f"its etcd has no room: {MAKE_ROOM}" if full else ""
         quota_bytes = QUOTA_BYTES if self._own_directory else status.dbSizeQuota
-        return Space(status.dbSize, free_bytes, refusal, quota_bytes if quota_bytes > 0 else None)
+        return Space(
+            status.dbSize,
+            free_bytes,
+            refusal,
+            quota_bytes if quota_bytes > 0 else None,
+            is_quota_unknown=quota_bytes == 0,
+        )
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""
@@ -388,6 +394,16 @@ class EtcdLog:
         with as_log_errors():
             reply = await self._etcd.range(self._layout.leadership)
         return reply.kvs[0].value.decode() if reply.kvs else None
+
+    async def token_floor(self) -> int:
+        """Return a lower bound for the fencing tokens of the current and all future leaders. Raises `LogError`.
+
+        Only a restore decreases it.
+        """
+        with as_log_errors():
+            reply = await self._etcd.range(self._layout.leadership)
+        revision = reply.kvs[0].create_revision if reply.kvs else reply.header.revision
+        return self._token_base + revision
 
     def _holds(self, leadership: Leadership) -> pb.Compare:
         # Revision 0 would be the condition that nobody is leader.

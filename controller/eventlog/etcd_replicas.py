@@ -70,7 +70,7 @@ class EtcdReplicas:
 
     async def announce_incarnation(self, incarnation: int) -> None:
         """Asks every leader to write under this incarnation or a later one. Never lowers the announced value."""
-        key, value = self._layout.incarnation, b"%016x" % incarnation
+        key, value = self._layout.incarnation(self._etcd.cluster_id), b"%016x" % incarnation
         is_higher = pb.Compare(
             key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=value
         )
@@ -78,9 +78,9 @@ class EtcdReplicas:
             await self._etcd.txn([is_higher], success=[], failure=[put(key, value)])
 
     async def announced_incarnation(self) -> int:
-        """Returns the highest announced incarnation, or 0."""
+        """Returns the highest incarnation announced in this cluster, or 0."""
         with as_log_errors():
-            reply = await self._etcd.range(self._layout.incarnation)
+            reply = await self._etcd.range(self._layout.incarnation(self._etcd.cluster_id))
         return int(reply.kvs[0].value, 16) if reply.kvs else 0
 
     async def members(self) -> dict[str, pb.Member]:

@@ -52,6 +52,8 @@ class Space(NamedTuple):
     """Why the store takes no writes, with the operator's next step; empty when it does."""
     quota_bytes: int | None = None
     """The file size at which the store rejects writes; None if there is no quota, or it is unknown."""
+    is_quota_unknown: bool = False
+    """Whether the store does not report its quota, like etcd 3.4 and 3.5."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,8 @@ class Witness:
 
     identity: str
     head: Head
+    #: The token of this replica's latest leadership since the last restore, or 0.
+    fencing_token: int = 0
 
     @property
     def log_id(self) -> str:
@@ -99,7 +101,7 @@ class WitnessFile:
             )
             if len(head.hash) != HASH_BYTES or len(head.nonce) != NONCE_BYTES:
                 raise ValueError("hash or nonce has a wrong length")
-            return Witness(str(fields["identity"]), head)
+            return Witness(str(fields["identity"]), head, int(fields.get("fencing_token", 0)))
         except (ValueError, KeyError, TypeError) as error:
             raise LogCorrupt(
                 f"{self._path} is unreadable ({error}); "
@@ -113,6 +115,7 @@ class WitnessFile:
             "nonce": witness.head.nonce.hex(),
             "next_offset": witness.head.next_offset,
             "hash": witness.head.hash.hex(),
+            "fencing_token": witness.fencing_token,
         }
         self._path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(self._path, json.dumps(fields).encode())

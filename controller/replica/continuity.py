@@ -8,6 +8,9 @@ replica can have extended the log to its former length.
 - A running replica compares every head that it reads. On a mismatch, it persists the witness and restarts in process.
 - Every append is conditional on the applied head.
 
+A restore that loses an election but no commit also needs a new incarnation, because agents reject a lower fencing token
+within one incarnation. The winner of that election detects it, by the token in its witness.
+
 Replicas can disagree. One that was down since before the snapshot notices nothing, and may become leader, so the others
 announce the new incarnation in etcd. One that notices the restore late adopts the incarnation that it finds in the log.
 """
@@ -55,14 +58,13 @@ def witness_in(directory: Path) -> WitnessFile:
 
 
 async def open_and_check(
-    file: WitnessFile, log: Log, config: ControllerConfig
+    witness: Witness | None, log: Log, config: ControllerConfig
 ) -> tuple[Head, Continuity]:
     """Opens the log, and compares it with the witness. Raises `LogError`.
 
     Only a parent can refill a log: a child holds just what concerns its own subtree. So the root raises `LogLost`
     rather than begin again with an empty fleet, in which revoked certificates work.
     """
-    witness = await asyncio.to_thread(file.load)
     data_dir = config.controller.data_dir
     if (
         witness is not None
@@ -98,20 +100,29 @@ class ContinuityGuard:
     def __init__(self, config: ControllerConfig, log: Log, state: State) -> None:
         #: The head after the last applied commit. The replica advances it.
         self.applied = Head(0, EMPTY_HASH, b"")
+        #: The token of this replica's latest leadership since the last restore, or 0. The replica raises it.
+        self.fencing_token = 0
         self.incarnation_file = IncarnationFile(config.controller.data_dir)
         self._config = config
         self._log = log
         self._state = state
         self._witness = witness_in(config.controller.data_dir)
         store = log.store if isinstance(log, ArchivedLog) else log
-        self._replicas = store.replicas if isinstance(store, EtcdLog) else None
+        self._etcd = store if isinstance(store, EtcdLog) else None
+        self._persisted: Witness | None = None
+        self._logged_error = ""
         self._mismatch = ""
         self._mismatch_found = asyncio.Event()
 
     async def open(self) -> Continuity:
         """Opens the log, and compares it with the witness. Raises `LogError`."""
-        head, continuity = await open_and_check(self._witness, self._log, self._config)
+        witness = await asyncio.to_thread(self._witness.load)
+        head, continuity = await open_and_check(witness, self._log, self._config)
         self.applied = Head(0, EMPTY_HASH, head.nonce)
+        if witness is not None and continuity is Continuity.SAME:
+            if await self._is_election_lost(witness.fencing_token):
+                return Continuity.REWOUND
+            self.fencing_token = witness.fencing_token
         return continuity
 
     async def choose_incarnation(self, continuity: Continuity) -> int:
@@ -121,18 +132,34 @@ class ContinuityGuard:
         """
         stored = await asyncio.to_thread(self.incarnation_file.load)
         in_log = self._state.own_incarnation()
-        # This replica has applied the history that both logs share, so a later incarnation started after the restore.
-        is_handled = continuity is Continuity.REWOUND and 0 < stored < in_log
-        needs_new = continuity is not Continuity.SAME and not is_handled
-        chosen = max(stored, in_log) + (1 if needs_new else 0)
+        # A later incarnation in a rewound log started after the restore, because this replica has applied the history
+        # that both logs share. In another store, only an announcement proves that.
+        adopted = (
+            await self.announced_incarnation() if continuity is Continuity.OTHER_LOG else in_log
+        )
+        needs_new = continuity is not Continuity.SAME and not 0 < stored < adopted
+        chosen = max(stored, in_log, adopted) + (1 if needs_new else 0)
         await asyncio.to_thread(self.incarnation_file.advance, chosen, required=needs_new)
-        if chosen > in_log and self._replicas is not None:
-            await self._replicas.announce_incarnation(chosen)
+        if continuity is not Continuity.SAME:
+            await self._update_witness()  # Otherwise a restart would count the same restore again.
+        if chosen > in_log and self._etcd is not None:
+            await self._etcd.replicas.announce_incarnation(chosen)
         return chosen
 
     async def announced_incarnation(self) -> int:
         """Returns the highest incarnation that any replica has chosen after a restore, or 0. Raises `LogError`."""
-        return await self._replicas.announced_incarnation() if self._replicas else 0
+        return await self._etcd.replicas.announced_incarnation() if self._etcd else 0
+
+    async def check_fencing_token(self) -> None:
+        """Ends `run` if a restore has lost this replica's latest election. Raises `LogError`."""
+        if await self._is_election_lost(self.fencing_token):
+            self._mismatch = (
+                f"the store has lost the election with fencing token {self.fencing_token}"
+            )
+            self._mismatch_found.set()
+
+    async def _is_election_lost(self, token: int) -> bool:
+        return token > 0 and self._etcd is not None and await self._etcd.token_floor() < token
 
     async def read_head(self) -> Head:
         """Returns the stored head, which continues the applied one.
@@ -157,26 +184,30 @@ class ContinuityGuard:
 
     async def run(self) -> None:
         """Keeps the witness current. After a mismatch, persists it a last time and raises `LogReplaced`."""
-        persisted, logged_error, is_last = None, "", False
+        is_last = False
         while not is_last:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WITNESS_INTERVAL_S):
                     is_last = await self._mismatch_found.wait()
-            if (head := self.applied) == persisted:
-                continue
-            try:
-                await asyncio.to_thread(self._persist, head, self._state.own_incarnation())
-                persisted = head
-            except OSError as error:
-                if str(error) != logged_error:
-                    _log.error("failed to persist the log witness", extra={"error": str(error)})
-                logged_error = str(error)
+            await self._update_witness()
         raise LogReplaced(self._mismatch)
 
-    def _persist(self, head: Head, incarnation: int) -> None:
+    async def _update_witness(self) -> None:
+        witness = Witness(self._log.identity, self.applied, self.fencing_token)
+        if witness == self._persisted:
+            return
+        try:
+            await asyncio.to_thread(self._persist, witness, self._state.own_incarnation())
+            self._persisted = witness
+        except OSError as error:
+            if str(error) != self._logged_error:
+                _log.error("failed to persist the log witness", extra={"error": str(error)})
+            self._logged_error = str(error)
+
+    def _persist(self, witness: Witness, incarnation: int) -> None:
         # `choose_incarnation` requires that the incarnation file is never older than the witness.
         self.incarnation_file.advance(incarnation)
-        self._witness.store(Witness(self._log.identity, head))
+        self._witness.store(witness)
 
 
 class IncarnationFile:

@@ -275,7 +275,7 @@ class Replica:
             await self._open()
             await run_until_failure(
                 self.continuity.run(),
-                self._watch_announcements(),
+                self._watch_for_restores(),
                 self.nodes.run(),
                 self.freshness.run(),
                 self._run_elections(),
@@ -461,11 +461,12 @@ class Replica:
             await self.continuity.read_head()  # A restore also breaks the chain.
             raise
 
-    async def _watch_announcements(self) -> None:
-        """Raises `LogReplaced` on a leader once another replica announces a restore that this one did not notice."""
+    async def _watch_for_restores(self) -> None:
+        """Detects restores that the head does not reveal. Raises `LogReplaced` if another replica announces one."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             try:
+                await self.continuity.check_fencing_token()
                 announced = await self.continuity.announced_incarnation() if self.is_leader else 0
             except LogError:
                 continue  # `LogFreshness` reports outages.
@@ -489,6 +490,7 @@ class Replica:
             await asyncio.sleep(RETRY_S)
             return
         self._lease = lease
+        self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
         journal = Journal(
             self.log,
             lease.leadership,

@@ -14,6 +14,7 @@ from controller.config.sections import ControllerConfig, ControllerSection, LogS
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogLost, LogUnavailable
 from controller.eventlog.port import Log
+from controller.eventlog.witness import Witness
 from controller.pki.signing import Ed25519Signer
 from controller.replica import continuity
 from controller.replica.journal import RebuildRequired
@@ -71,7 +72,14 @@ class RunningReplica:
 
     async def stop_with_current_witness(self) -> None:
         file = continuity.witness_in(self.config.controller.data_dir)
-        await until(lambda: (seen := file.load()) and seen.head == self.replica.continuity.applied)
+
+        def is_current() -> bool:
+            guard = self.replica.continuity
+            return file.load() == Witness(
+                self.replica.log.identity, guard.applied, guard.fencing_token
+            )
+
+        await until(is_current, "a current witness")
         await self.stop()
 
     async def try_write(self, policy: str) -> bool:
@@ -187,6 +195,7 @@ class RestoreContract:
         assert await write("after", first) == 2
         await first.stop()
 
+        await (await start("r2")).stop()  # It restarts before its first periodic witness.
         late = await start("r2")
         assert await write("after-failover", late) == 2
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -15,11 +17,14 @@ from grpc import StatusCode, aio
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.errors import LogRefused
-from controller.eventlog.etcd import watch
+from controller.eventlog.etcd import connection, watch
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import Metadata
+from controller.eventlog.etcd.errors import OutcomeUnknown
+from controller.eventlog.etcd.lease import Lease
 from controller.eventlog.port import CommitAt
+from controller.scheduling.tasks import failure_of
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 from tests.etcd_process import EtcdProcess
@@ -93,6 +98,65 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
     assert storage.store is None
 
 
+async def test_a_call_outlasts_repeated_changes_to_the_roles_of_other_users(
+    start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path
+) -> None:
+    """Every change to etcd's users or roles invalidates all JWTs, including one that was just issued."""
+    key = tmp_path / "jwt.key"
+    key.write_text("example")
+    flag = f"--auth-token=jwt,priv-key={key},sign-method=HS256"
+    etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "data", flag)
+    etcd.start()
+    roles, renew_token = ["second", "third"], Etcd.renew_token
+
+    async def renew_then_add_role(*arguments: Any) -> None:
+        await renew_token(*arguments)
+        if roles:
+            etcd.ctl("role", "add", roles.pop())
+
+    async with opened(etcd.endpoint, password=etcd.require_password(PREFIX)) as log:
+        etcd.ctl("role", "add", "first")
+        with patch.object(Etcd, "renew_token", renew_then_add_role):
+            assert (await log.head()).next_offset == 0
+    assert not roles
+
+
+async def test_a_candidate_retries_if_etcd_has_lost_its_lease(etcd: EtcdProcess) -> None:
+    leases, grant = list[Lease](), Etcd.grant
+
+    async def lose_first_lease(client: Etcd, ttl_s: int) -> Lease:
+        leases.append(lease := await grant(client, ttl_s))
+        if len(leases) == 1:
+            etcd.ctl("lease", "revoke", f"{lease.lease_id:x}")
+        return lease
+
+    async with opened(etcd.endpoint) as log:
+        with patch.object(Etcd, "grant", lose_first_lease):
+            lease = await log.campaign("a", PATIENCE_S)
+        assert await log.current_leader() == "a"
+        await lease.release()
+
+
+async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
+    etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member that is defragmenting misses lease renewals, so the client closes its channel."""
+    monkeypatch.setattr(connection, "CHANNEL_GRACE_S", 0.05)
+    async with Etcd(Access([etcd.endpoint])) as client:
+        member = await client.member(math.inf)
+        etcd.pause()
+        while (await client.probe_endpoints(b"any"))[etcd.endpoint].is_up:
+            pass  # The signal takes effect asynchronously.
+        defragmenting = asyncio.create_task(client.defragment(PATIENCE_S))
+        await asyncio.sleep(0)
+
+        client.mark_unhealthy(member)
+
+        await asyncio.wait([defragmenting])
+        etcd.resume()
+        assert isinstance(failure_of(defragmenting), OutcomeUnknown)
+
+
 async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> None:
     async with opened(etcd.endpoint) as log, Etcd(Access([etcd.endpoint])) as other_user:
         revision = (await other_user.put(b"other", b"old")).header.revision
@@ -108,8 +172,9 @@ async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> N
 
 async def test_the_quota_is_true_or_unknown(etcd: EtcdProcess) -> None:
     async with opened(etcd.endpoint) as log:
-        quota_bytes = (await log.space()).quota_bytes
-    assert quota_bytes == QUOTA_BYTES or (quota_bytes is None and etcd.series < (3, 6))
+        space = await log.space()
+    assert space.quota_bytes == (None if space.is_quota_unknown else QUOTA_BYTES)
+    assert not space.is_quota_unknown or etcd.series < (3, 6)
 
 
 @pytest.mark.parametrize("with_password", [False, True])

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from controller.eventlog.errors import LogLost
 from controller.eventlog.etcd.access import Access, Password
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd_log import EtcdLog
-from tests.contract.restore import RestoreContract, Start, write
+from souverix.v1.policy_pb2 import WatchPoliciesRequest
+from souverix.v1.policy_pb2_grpc import PolicyServiceStub
+from tests.contract.restore import RestoreContract, RunningReplica, Start, write
 from tests.etcd_process import EtcdProcess
-from tests.process.etcd_logs import PREFIX
+from tests.process.etcd_logs import PATIENCE_S, PREFIX
 from tests.processes import ProcessStarter
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -25,6 +29,15 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
     process = EtcdProcess(start_process, etcd_binary, tmp_path / "data")
     process.start()
     return process
+
+
+def open_watch(channel: grpc.Channel, token: str = "") -> tuple[Iterator[object], str]:
+    """Starts or resumes a watch. Returns its stream and the token of its first bookmark."""
+    request = WatchPoliciesRequest(resume_token=token)
+    stream = PolicyServiceStub(channel).WatchPolicies(
+        request, timeout=PATIENCE_S, wait_for_ready=True
+    )
+    return stream, next(reply.resume_token for reply in stream if reply.bookmark)
 
 
 def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
@@ -44,7 +57,11 @@ def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
         with federation.clients(root, federation.wait_for_leader(root)) as client:
             client.create_policy(root, "lost", "v1")
 
-        etcd.restore_snapshot("snapshot")
+        with federation.channel(root, federation.wait_for_leader(root)) as channel:
+            stream, old_token = open_watch(channel)
+            etcd.restore_snapshot("snapshot")
+            with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+                list(stream)
 
         @eventually
         def _() -> None:
@@ -56,12 +73,30 @@ def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
         leader = federation.wait_for_leader(root)
         with federation.clients(root, leader) as client:
             client.create_policy(root, "after", "v1")
+        with federation.channel(root, leader) as channel:
+            new_token = open_watch(channel)[1]
         federation.processes[f"{root}/r{leader}"].stop()
+
+        successor = federation.wait_for_leader(root)
+        status = federation.status(root, successor)
+        assert status is not None
+        assert (status.recovery_mode, status.incarnation) == (True, 2)
+        with federation.channel(root, successor) as channel:
+            open_watch(channel, new_token)
+            with pytest.raises(grpc.RpcError, match="OUT_OF_RANGE"):
+                open_watch(channel, old_token)
+
         federation.start_controller(root, leader)
         federation.wait_for_authority(root, replica=leader)
         with federation.clients(root, leader) as client:
             assert client.policy_version(root, "after") == "v1"
             assert client.policy(root, "lost") is None
+
+
+def fence_of(running: RunningReplica) -> tuple[int, ...]:
+    """Returns the values by which agents order leaders; empty on a standby."""
+    replica = running.replica
+    return (replica.incarnation, replica.journal().fencing_token) if replica.is_leader else ()
 
 
 class EtcdStore:
@@ -142,6 +177,49 @@ class TestEtcdRestore(RestoreContract):
         await write("after", *replicas)
         for running in replicas:
             await running.until_policies_are("before", "after")
+
+    async def test_a_late_replica_adopts_the_incarnation_of_a_new_cluster(
+        self, store: EtcdStore, start: Start
+    ) -> None:
+        first, late = await start("r1"), await start("r2")
+        await write("before", first, late)
+        for running in (late, first):
+            await running.until_policies_are("before")
+            await running.stop_with_current_witness()
+
+        for incarnation in (2, 3):
+            await store.save("snapshot")
+            store.restore_flags = [f"--initial-cluster-token=cluster-{incarnation}"]
+            await store.restore("snapshot")
+            first = await start("r1")
+            assert await write("after", first) == incarnation
+            await first.stop_with_current_witness()
+
+        assert await write("after-failover", await start("r2")) == 3
+
+    @pytest.mark.parametrize("lost_leader", ["keeps running", "returns as a standby"])
+    async def test_fences_do_not_decrease_if_only_an_election_is_lost(
+        self, store: EtcdStore, start: Start, lost_leader: str
+    ) -> None:
+        await self._extend(start, "before")
+        await store.save("snapshot")
+        async with Etcd(Access([store.etcd.endpoint])) as other_user:
+            for _ in range(50):
+                await other_user.put(b"other", b"")
+        leader = await start("r1")
+        seen_by_agents = await until(lambda: fence_of(leader), "a leader")
+
+        if lost_leader == "keeps running":
+            await store.restore("snapshot")
+        else:
+            await leader.stop_with_current_witness()
+            await store.restore("snapshot")
+            leader = await start("r2")
+            assert await until(lambda: fence_of(leader), "a leader") < seen_by_agents
+            await (await start("r1")).stop()
+
+        await until(lambda: fence_of(leader) > seen_by_agents, "a higher fence")
+        assert await write("after", leader) == 2
 
     async def test_a_root_stops_if_the_snapshot_is_older_than_its_log(
         self, store: EtcdStore, start: Start

@@ -67,7 +67,7 @@ async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, L
     """Opens a log as a replica does, and appends to it."""
     witness = witness_in(config.controller.data_dir)
     async with open_log(config) as log:
-        head, continuity = await open_and_check(witness, log, config)
+        head, continuity = await open_and_check(witness.load(), log, config)
         assert continuity is Continuity.SAME
         lease = await log.campaign("r1", 30)
         head = await append_all(log, lease.leadership, head, commits)

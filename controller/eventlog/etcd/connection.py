@@ -51,7 +51,7 @@ MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 may be four times as large as the 4 MiB that its reader expected.
 """
 CHANNEL_GRACE_S = 5.0
-"""Time for calls in flight on a channel that is being replaced: longer than any single attempt."""
+"""Time for calls in flight on a channel that is being replaced: only maintenance calls take longer."""
 
 _FIRST_LOSSY = (3, 5, 0)
 _LAST_LOSSY = (3, 5, 2)
@@ -176,7 +176,6 @@ class Connection:
         """
         deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
         backoff = RetryBackoff()
-        logins = 0
         while True:
             member = await self.member(deadline_s)
             metadata, token = self.metadata, self._token
@@ -185,19 +184,24 @@ class Connection:
                 return await method(member)(request, timeout=attempt_s, metadata=metadata)
             except AioRpcError as error:
                 failure = translate(error)
-                if isinstance(failure, TokenStale):
-                    logins += 1
-                    await self.renew_token(token, failure, logins, deadline_s)
-                    continue
-                if not isinstance(failure, NotProposed | AnswerMissing):
-                    raise failure from error
+            except asyncio.CancelledError:
+                task = asyncio.current_task()
+                if self._is_closed or task is None or task.cancelling():
+                    raise
+                failure = AnswerMissing("the channel was replaced during the call")
+            if isinstance(failure, TokenStale):
+                # This can repeat: any change to etcd's users or roles also invalidates a token that was just issued.
+                await self.renew_token(token, failure, deadline_s)
+            elif isinstance(failure, NotProposed | AnswerMissing):
                 self.mark_unhealthy(member)
-                if write and isinstance(failure, AnswerMissing):
-                    raise OutcomeUnknown(f"{member.address}: {failure}") from error
-                pause_s = backoff.next_s()
-                if time.monotonic() + pause_s >= deadline_s:
-                    raise EtcdUnavailable(f"{member.address}: {failure}") from error
-                await asyncio.sleep(pause_s)
+            else:
+                raise failure
+            if write and isinstance(failure, AnswerMissing):
+                raise OutcomeUnknown(f"{member.address}: {failure}") from failure
+            pause_s = backoff.next_s()
+            if time.monotonic() + pause_s >= deadline_s:
+                raise EtcdUnavailable(f"{member.address}: {failure}") from failure
+            await asyncio.sleep(pause_s)
 
     async def member(self, deadline_s: float) -> Member:
         """Return a connected member. Waits for one until `deadline_s` (time.monotonic).
@@ -252,13 +256,11 @@ class Connection:
             self._member = None
 
     async def renew_token(
-        self, stale_token: str | None, failure: EtcdError, logins: int, deadline_s: float
+        self, stale_token: str | None, failure: EtcdError, deadline_s: float
     ) -> None:
-        """Log in again after etcd refused the token `stale_token`. Raises AccessRefused if that does not help."""
+        """Log in again after etcd refused the token `stale_token`. Raises AccessRefused if the login is rejected."""
         if self._access.password is None:
             raise AccessRefused(f"{failure}; give an etcd user and password") from failure
-        if logins > 1:
-            raise AccessRefused(f"{failure}, with a token just issued") from failure
         await self._log_in(stale_token, deadline_s)
 
     async def _connect(self) -> Member:
@@ -350,7 +352,7 @@ class Connection:
             self._close_later(member)
 
     def _close_later(self, member: Member) -> None:
-        # Closing at once would cancel calls in flight, and with them the tasks that wait for them.
+        # Closing at once would fail calls in flight that may still be answered.
         task = spawn(member.channel.close(CHANNEL_GRACE_S), on_failure=None)
         self._closing_channels.add(task)
         task.add_done_callback(self._closing_channels.discard)

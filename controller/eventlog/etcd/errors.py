@@ -44,6 +44,10 @@ class LossyVersion(EtcdRefused):
     """The server's version is known to lose data."""
 
 
+class LeaseExpired(EtcdError):
+    """The lease has expired, or was lost in a restore. Nothing was written; the caller may get a new one."""
+
+
 class ReplyTooLarge(EtcdError):
     """The answer is larger than we accept: ask for less."""
 
@@ -57,7 +61,7 @@ class Compacted(EtcdError):
 
 
 class TokenStale(EtcdError):
-    """etcd did not accept the token: log in again. Callers get AccessRefused instead."""
+    """etcd did not accept the token: log in again. Callers get AccessRefused or EtcdUnavailable instead."""
 
 
 class NotProposed(EtcdError):
@@ -116,6 +120,8 @@ def translate(error: AioRpcError) -> EtcdError:
         return SpaceExceeded(f"{text}: {MAKE_ROOM}")
     if code is StatusCode.RESOURCE_EXHAUSTED and "larger than max" in details:
         return ReplyTooLarge(text)
+    if details.startswith("etcdserver: requested lease not found"):
+        return LeaseExpired(text)
     if code in _REFUSED:
         return EtcdRefused(text)
     return AnswerMissing(text)

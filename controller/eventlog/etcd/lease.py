@@ -147,7 +147,7 @@ class Lease:
             if isinstance(failure, TokenStale | AccessRefused):
                 stale_token = dict(metadata).get("token")
                 deadline_s = time.monotonic() + self._remaining_s()
-                await self._connection.renew_token(stale_token, failure, 1, deadline_s)
+                await self._connection.renew_token(stale_token, failure, deadline_s)
             else:
                 self._connection.mark_unhealthy(member)
             raise failure from error

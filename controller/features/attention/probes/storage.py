@@ -53,20 +53,31 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     store = storage.store if storage else None
     log = (store.refusal if store else "", storage.used_share if storage else 0.0)
     if store is not None:
-        yield from check_quota(context.controller, context.domain, store, context.now_ms)
+        assumed_gib = context.replica.config.log.assumed_quota_gib
+        yield from check_quota(
+            context.controller, context.domain, store, assumed_gib, context.now_ms
+        )
     with contextlib.suppress(OSError):
         space = space_at(context.replica.config.controller.data_dir)
         disk = DiskSignal(space.free_bytes, space.total_bytes, space.refusal(), *log)
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
 
 
-def check_quota(controller: str, domain: str, store: Space, now_ms: int) -> Iterator[Condition]:
-    """Yields a warning while etcd's database is close to a known quota, and still accepts writes."""
-    if store.refusal or store.quota_bytes is None:
+def check_quota(
+    controller: str, domain: str, store: Space, assumed_gib: float, now_ms: int
+) -> Iterator[Condition]:
+    """Yields a warning while etcd still accepts writes, but is close to its quota, or else to `assumed_gib`."""
+    quota_bytes = assumed_gib * 1024**3 if store.is_quota_unknown else store.quota_bytes
+    if store.refusal or quota_bytes is None:
         return
-    if (share := store.file_bytes / store.quota_bytes) >= LOG_NOTICE_SHARE:
+    if (share := store.file_bytes / quota_bytes) >= LOG_NOTICE_SHARE:
+        quota = (
+            f"an assumed quota of {assumed_gib:g} GiB (set log.assumed_quota_gib if etcd's quota differs)"
+            if store.is_quota_unknown
+            else "the quota, and will reject writes at 100 %"
+        )
         message = (
-            f"its etcd database has reached {10 * int(10 * share)} % of the quota, and will reject writes at 100 %: "
+            f"its etcd database has reached {10 * int(10 * share)} % of {quota}: "
             "check that auto-compaction is enabled and defragment every member, or raise the quota"
         )
         subject = f"controllers/{controller}/etcd"
