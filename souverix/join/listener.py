@@ -20,12 +20,12 @@ import grpc
 import grpc.aio
 from cryptography import x509
 from google.protobuf.message import Message
-from google.rpc import error_details_pb2, status_pb2
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
 from souverix.dial.attempts import CLOSED
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.dial.routes import MAX_TARGETS, Route
+from souverix.dial.status import error_info_of
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.token import Token
 from souverix.trust.certificates import (
@@ -58,9 +58,6 @@ OPTIONS = (
     ("grpc.max_receive_message_length", 256 * 1024),
     ("grpc.max_send_message_length", 256 * 1024),
 )
-
-DETAILS = "grpc-status-details-bin"
-"""Metadata in which a server gives the reason of a refusal."""
 
 _RETRYABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
@@ -272,15 +269,13 @@ def failure_of(
 
 
 def refusal_text(error: grpc.aio.AioRpcError) -> str:
-    """The message of a refusal, with its reason."""
-    reason = ""
-    for key, value in error.trailing_metadata() or ():
-        if key == DETAILS and isinstance(value, bytes):
-            info = error_details_pb2.ErrorInfo()
-            for detail in status_pb2.Status.FromString(value).details:
-                if detail.Unpack(info):
-                    reason = f" ({info.reason})"
-    return f"{error.details() or error.code().name}{reason}"
+    """Returns the message of a rejected call, with its reason and the next step that the controller suggests."""
+    info, text = error_info_of(error), error.details() or error.code().name
+    if info.reason:
+        text += f" ({info.reason})"
+    if next_step := info.metadata.get("next_step"):
+        text += f"; next step: {next_step}"
+    return text
 
 
 async def first_answer(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:

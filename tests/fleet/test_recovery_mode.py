@@ -249,6 +249,43 @@ def test_the_preview_lists_what_was_not_recovered(fleet: Fleet) -> None:
     assert "not recovered: domains/global: 1 write came back without audit entries" in preview
 
 
+def test_the_preview_warns_of_children_that_have_not_returned_their_decisions(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_controller("grandchild", region)
+    fleet.add_controller("stolen").stop()
+    backup = root.back_up()
+    root.ctl("federation retire stolen --force --yes --reason stolen")
+    fleet.advance(seconds=3)
+    region.stop()
+    root.restore(backup)
+
+    assert members(root)["stolen"] == "TRUSTED"
+    assert "restore: region-control, stolen-control." in root.confirm_membership("--dry-run").err
+    excluding = root.confirm_membership("--dry-run", "--exclude=stolen")
+    assert "restore: region-control." in excluding.err
+
+    region.start()
+    fleet.advance(seconds=5)
+    region.stop()
+    assert members(root)["stolen"] == "RETIRED"
+    assert "no completed sync" not in root.confirm_membership().err
+
+
+def test_the_start_and_end_of_the_mode_are_logged(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "controller.features.peers.recovery")
+    root = fleet.root
+    fleet.add_controller("zone")
+    root.restore(root.back_up())
+    fleet.advance(seconds=3)
+    root.confirm_membership()
+    fleet.advance(seconds=3)
+
+    logged = [message for message in caplog.messages if "recovery mode" in message]
+    assert logged == ["in recovery mode after a restore", "recovery mode ended"]
+
+
 def test_a_confirmation_fails_if_a_member_has_appeared_since_the_preview(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     root.restore(root.back_up())
@@ -326,7 +363,9 @@ def test_old_tokens_stay_invalid_and_new_controllers_wait_for_the_confirmation(
     assert_old_tokens_are_rejected()
     assert "OPEN" not in root.ctl("get tokens").out
     newcomer, token = Controller(fleet, "new", root), root.create_token("--child", "new")
-    assert "recovery mode" in newcomer.install("join", token, code=1).err
+    rejection = newcomer.install("join", token, code=1).err
+    assert "recovery mode" in rejection
+    assert "confirm-membership" in rejection
 
     root.confirm_membership()
     assert_old_tokens_are_rejected()

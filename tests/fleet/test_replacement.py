@@ -92,7 +92,9 @@ def test_only_an_explicit_token_replaces_and_never_a_retired_zone(fleet: Fleet) 
     token = replacement_token(zone)
     root.ctl("federation retire zone --reason closed --yes --force")
     assert "is retired" in zone.install("join", token, code=1).err
-    assert "is retired" in root.ctl(replace, code=4).err
+    rejection = root.ctl(replace, code=4).err
+    assert "is retired" in rejection
+    assert "omit --replace" in rejection
 
 
 def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:

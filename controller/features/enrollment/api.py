@@ -277,7 +277,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             )
         if spec.replace:
             if why_not:
-                raise WrongState(why_not, subject=subject)
+                next_step = (
+                    "check the domain and its parent with `souverixctl federation status`; to join as a new domain, "
+                    f"omit --replace and {NEW_ID}"
+                )
+                raise WrongState(why_not, subject=subject, next_step=next_step)
         elif reason := why_taken(self._state, child, controller, parent):
             rebuild = (
                 f"{NEW_ID}. If {child} has lost its host and its backups, rebuild it with --replace"

@@ -52,7 +52,7 @@ def install(host: Host) -> None:
         listing,
         bundles,
         UnappliedBatchMethods(replica),
-        MembershipConfirmation(replica, links.grants),
+        MembershipConfirmation(replica, links),
     )
     host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
@@ -21,7 +22,8 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import write
-from controller.sync.pending_grants import PendingGrants, lost_children
+from controller.sync.links import Links
+from controller.sync.pending_grants import lost_children
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
@@ -35,6 +37,8 @@ from souverix.internal.v1.facts_pb2 import StreamSealed
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
 
+_log = logging.getLogger(__name__)
+
 #: Maximum number of losses in a preview, which keeps it below the message size limit.
 MAX_LISTED_LOSSES = 1000
 
@@ -43,6 +47,7 @@ class RecoveryReconciler(Reconciler[str]):
     """Ends this controller's recovery when it has caught up, and answers restored children. It has a single key."""
 
     _is_catching_up = False
+    _was_recovering = False
 
     def begin(self) -> None:
         """Queues the work."""
@@ -62,19 +67,31 @@ class RecoveryReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         state, identity = self.state, self.replica.identity
         self._is_catching_up = recovery.open_record(state, identity.domain) is not None
+        self._log_mode_change()
         if not recovery.has_due_records(state, identity):
             return None
         if self.replica.membership_copies.has_work():
             return MEMBERSHIP_RETRY_S
         return recovery.write_due_records
 
+    def _log_mode_change(self) -> None:
+        is_recovering = self.replica.is_recovering
+        if is_recovering and not self._was_recovering:
+            _log.warning(
+                "in recovery mode after a restore", extra={"next_step": recovery.PREVIEW_COMMAND}
+            )
+        elif self._was_recovering and not is_recovering:
+            _log.info("recovery mode ended")
+        self._was_recovering = is_recovering
+
 
 class MembershipConfirmation(Part):
     """Serves ConfirmMembership on one replica."""
 
-    def __init__(self, replica: Replica, grants: PendingGrants) -> None:
+    def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
-        self._grants = grants
+        self._links = links
+        self._grants = links.grants
 
     async def confirm_membership(
         self, request: controller_pb2.ConfirmMembershipRequest, caller: Caller
@@ -123,12 +140,30 @@ class MembershipConfirmation(Part):
             replica, request, caller, domain, resource, decide, needs_authority=False
         )
         reply.MergeFrom(preview)
+        if preview.recovery_mode:
+            reply.unsynced_children.extend(self._unsynced_children(preview))
         if request.validate_only:
             sees = replica.authorizer.sees(caller)
             losses = [loss for loss in await list_losses(replica) if sees(loss.domain)]
             reply.losses.extend(losses[:MAX_LISTED_LOSSES])
             reply.omitted_loss_count = len(losses) - len(reply.losses)
         return reply
+
+    def _unsynced_children(self, preview: controller_pb2.ConfirmMembershipResponse) -> list[str]:
+        """Returns the children that stay trusted, and may not have returned the decisions that the backup lacks."""
+        restore_ms = preview.restore_time.ToMilliseconds()
+        unsynced = {
+            peer.controller
+            for peer in self._links.peers()
+            if peer.last_in_sync_ms is None or peer.last_in_sync_ms < restore_ms
+        }
+        return [
+            member.controller
+            for member in preview.members
+            if member.controller in unsynced
+            and member.state == controller_pb2.MEMBERSHIP_STATE_TRUSTED
+            and not member.excluded
+        ]
 
     def _preview(self) -> controller_pb2.ConfirmMembershipResponse:
         state, members = self._state, self._members()

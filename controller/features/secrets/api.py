@@ -70,6 +70,7 @@ class SecretService(Part):
         }
         readable = self._domains_readable_by(request.readable_by) if request.readable_by else None
         is_lost = cache(self._keys.is_lost)
+        is_held = cache(lambda name: self._keys.private(name) is not None)
 
         def shown(item: str) -> secret_pb2.Secret | None:
             secret = found[item]
@@ -78,7 +79,10 @@ class SecretService(Part):
                 return None
             present = present_key(self._state, domain)
             secret.key_replaced = present is None or present.name != secret.key
-            secret.key_lost = is_lost(secret.key)
+            if is_held(secret.key):
+                secret.key_lost = False
+            elif is_lost(secret.key):
+                secret.key_lost = True
             return secret
 
         return listed(request, sorted(found), shown)

@@ -23,7 +23,8 @@ from souverix.agent.v1 import (
     renewal_pb2,
     renewal_pb2_grpc,
 )
-from souverix.join.listener import CALL_TIMEOUT_S, DETAILS
+from souverix.dial.status import DETAILS
+from souverix.join.listener import CALL_TIMEOUT_S
 from souverix.node.clock import Clock, duration, first_set
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate, caller_key_hash

@@ -59,6 +59,12 @@ def confirm_membership(session: Session, **given: Any) -> None:
     reply = dry_run(session, request)
     if session.output.is_table:
         _show_preview(session, reply)
+    if reply.unsynced_children:
+        session.output.warn(
+            f"no completed sync seen since the restore: {', '.join(reply.unsynced_children)}. Children return the "
+            "retirements and revocations that the backup lacks; wait for those that you trust, unless you have "
+            "exchanged bundles with them"
+        )
     if reply.lost_exclusion_count:
         session.output.warn(
             f"the log lacks {counted(reply.lost_exclusion_count, 'exclusion')} from after the backup, so a retired or "

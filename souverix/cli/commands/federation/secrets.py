@@ -6,7 +6,7 @@ from typing import Any
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Wide
-from souverix.cli.results import Columns
+from souverix.cli.results import Columns, cell
 from souverix.cli.session import Session
 from souverix.client.errors import Refused
 from souverix.v1 import secret_pb2
@@ -15,7 +15,7 @@ COLUMNS: Columns = {
     "RESOURCE": "resource",
     "FIELD": "field",
     "KEY REPLACED": "key_replaced",
-    "KEY LOST": "key_lost",
+    "KEY LOST": lambda secret: cell(secret, "key_lost") or "unknown",
     Wide("KEY"): "key",
     Wide("ID"): "id",
 }
@@ -28,6 +28,7 @@ def list_secrets(session: Session, **given: Any) -> None:
     """List the secret fields of policies and rollouts, without their values.
 
     If the key of a secret is replaced, a controller that was retired, revoked or moved may be able to read it.
+    If KEY LOST is unknown, ask the controller of the secret's domain.
 
     \b
     souverixctl get secrets --domain region-a
