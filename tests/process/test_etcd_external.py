@@ -112,10 +112,10 @@ async def test_a_call_outlasts_repeated_changes_to_the_roles_of_other_users(
     async def renew_then_add_role(*arguments: Any) -> None:
         await renew_token(*arguments)
         if roles:
-            etcd.ctl("role", "add", roles.pop())
+            etcd.etcdctl("role", "add", roles.pop())
 
     async with opened(etcd.endpoint, password=etcd.require_password(PREFIX)) as log:
-        etcd.ctl("role", "add", "first")
+        etcd.etcdctl("role", "add", "first")
         with patch.object(Etcd, "renew_token", renew_then_add_role):
             assert (await log.head()).next_offset == 0
     assert not roles
@@ -127,7 +127,7 @@ async def test_a_candidate_retries_if_etcd_has_lost_its_lease(etcd: EtcdProcess)
     async def lose_first_lease(client: Etcd, ttl_s: int) -> Lease:
         leases.append(lease := await grant(client, ttl_s))
         if len(leases) == 1:
-            etcd.ctl("lease", "revoke", f"{lease.lease_id:x}")
+            etcd.etcdctl("lease", "revoke", f"{lease.lease_id:x}")
         return lease
 
     async with opened(etcd.endpoint) as log:
