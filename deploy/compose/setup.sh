@@ -88,6 +88,7 @@ enrollment_address = "0.0.0.0:7444"
 health_address = "127.0.0.1:7402"
 [log]
 endpoints = ["etcd-1:2379", "etcd-2:2379", "etcd-3:2379"]
+assumed_quota_gib = 8
 archive_dir = "/var/lib/souverix/archive"
 [log.access]
 ca = "/etc/etcd/ca.crt"

@@ -47,6 +47,7 @@
 {{- if not $isSqlite }}
 {{- $endpoints := .Values.etcd.endpoints }}
 {{- if include "souverix.runsEtcd" . }}
+{{- $_ := set $log "assumed_quota_gib" 8 }}
 {{- $endpoints = list }}
 {{- range until 3 }}
 {{- $endpoints = printf "%s-etcd-%d.%s-etcd.%s.svc:2379" $.Release.Name . $.Release.Name $.Release.Namespace | append $endpoints }}
