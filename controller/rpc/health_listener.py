@@ -6,11 +6,15 @@ import asyncio
 import http.client
 from contextlib import closing, suppress
 from http import HTTPStatus
+from typing import TYPE_CHECKING
 
-from controller.replica.replica import Replica
 from controller.rpc.health import ANSWER_TIMEOUT_S
 from souverix.dial.proxies import split
 from souverix.settings.addresses import NOT_BOUND, is_wildcard
+
+if TYPE_CHECKING:
+    # The `health` command imports this module, and must start quickly.
+    from controller.replica.replica import Replica
 
 LIVE_PATH, READY_PATH, LEADER_PATH = "/livez", "/readyz", "/leader"
 

@@ -32,6 +32,7 @@ REVIEWED = {
     "controller/features/alerts/audit_export.py": (2, AWAITED),
     "controller/features/peers/bundles.py": (2, AWAITED),
     "controller/features/replicas/copying.py": (1, AWAITED),
+    "controller/features/tunnels/api.py": (1, AWAITED),
     "controller/nodelink/session/agent_session.py": (3, AWAITED),
     "controller/replica/journal.py": (1, "the replica waits for Journal.failed"),
     "controller/replica/replica.py": (4, AWAITED),

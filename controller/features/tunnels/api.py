@@ -124,7 +124,8 @@ class Tunnels(Part):
             dict.fromkeys((driver.address, *self._host.links.parent_addresses.current))
         )
         work = partial(self._serve_parent, request, caller)
-        self._spawn(self._attacher.attach(addresses, request.node, request.id, work))
+        attaching = self._attacher.attach(addresses, request.node, request.id, work)
+        self._track(spawn(attaching, on_failure=None))
 
     async def stop(self) -> None:
         """Ends all tunnels, while their ends can still be audited."""
@@ -156,7 +157,8 @@ class Tunnels(Part):
             )
             above = ServedStream(requests, CALLER_LEFT)
             # A task of its own ends the tunnel also while the caller reads nothing.
-            task = self._spawn(self._carry(request, caller, above))
+            task = asyncio.create_task(self._carry(request, caller, above))
+            self._track(task)
             task.add_done_callback(lambda _: above.close())
             try:
                 async for each in above.responses(response):
@@ -254,11 +256,9 @@ class Tunnels(Part):
             onward.ClearField(field)
         to.link.send(nodelink_pb2.ConnectResponse(tunnel=onward))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = spawn(work, on_failure=None)
+    def _track(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        return task
 
 
 @contextmanager

@@ -45,6 +45,7 @@ METHODS = [
 
 #: What a caller may be told. Never UNKNOWN, INTERNAL or UNAVAILABLE, nor silence.
 CLEAN = {
+    grpc.StatusCode.ABORTED,
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.NOT_FOUND,
     grpc.StatusCode.ALREADY_EXISTS,
