@@ -286,7 +286,8 @@ class Agent:
                     self._reporter.events.outage_began(effect.detail)
                 elif self._certificate is not None and effect.may_be_refusal:
                     self._certificate.is_in_doubt.set()
-                log = self._log.warning if effect.was_established or is_refused else self._log.info
+                is_lost = effect.was_established and effect.detail != effects.CERTIFICATE_RENEWED
+                log = self._log.warning if is_lost or is_refused else self._log.info
                 log(
                     "link_lost" if effect.was_established else "dial_failed",
                     controller=effect.address,

@@ -68,6 +68,10 @@ RENEWABLE_AT = 1 / 3
 #: Fraction of its lifetime after which a leaf is renewed. The remaining third leaves time for retries.
 RENEWED_AT = 2 / 3
 
+#: A renewal is overdue when less than this share of the lifetime is left: half of the last third, in which the renewal
+#: is attempted.
+NOTICE_SHARE = 1 / 6
+
 #: Longest request that is read, in bytes; ours have about 400.
 MAX_REQUEST_BYTES = MAX_CERTIFICATE_BYTES
 

@@ -28,3 +28,5 @@ def test_one_minute_certificates_are_renewed_on_time_without_alerts(fleet: Fleet
     # One renewal every 40 to 48 seconds, which is more than the burst of the rate limit.
     assert all(9 <= len(each) <= 11 for each in serials.values()), serials
     assert fleet.root.node_ids("mode = LIVE") == ["edge-1"]
+    for host in (fleet.root, zone, node):
+        assert not [line for line in host.log.splitlines() if "warning" in line.lower()]

@@ -11,7 +11,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
 from controller.scheduling.steady_clock import utc_now
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.trust.authority import renewal_time
+from souverix.trust.authority import NOTICE_SHARE, renewal_time
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 
@@ -39,7 +39,7 @@ class CertificateReloader:
         self._changes = changes
         self._addresses = addresses
         self._logged_problem = ""
-        self._expiry_warned_s = 0.0
+        self._next_warning_s = 0.0
 
     async def run(self) -> None:
         """Checks the files and follows commits until cancelled."""
@@ -61,7 +61,7 @@ class CertificateReloader:
             return False
         self._logged_problem = ""
         if renewed:
-            self._expiry_warned_s = 0.0
+            self._next_warning_s = 0.0
             # The trusted authorities may have changed too.
             self._authenticator.recheck()
         return renewed
@@ -87,10 +87,10 @@ class CertificateReloader:
     def _warn_of_expiry(self) -> None:
         leaf = self._credentials.current.leaf
         now_s = time.monotonic()
-        if utc_now() < renewal_time(leaf) or now_s - self._expiry_warned_s < WARN_INTERVAL_S:
+        if utc_now() < renewal_time(leaf, 1 - NOTICE_SHARE) or now_s < self._next_warning_s:
             return
-        self._expiry_warned_s = now_s
+        self._next_warning_s = now_s + WARN_INTERVAL_S
         _log.warning(
-            "certificate is due for renewal",
+            "certificate renewal is overdue",
             extra={"valid_until": leaf.not_valid_after_utc.isoformat()},
         )

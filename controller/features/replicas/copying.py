@@ -128,12 +128,15 @@ class Copying:
         tls = ClientTls.of(own, own.controller_name()) if own else None
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
 
+    def _loaded_credentials(self) -> Credentials | None:
+        return self._replica.credentials.current if self._replica.credentials else None
+
     async def _credentials(self) -> Credentials | None:
         """Returns the own credentials; or, if a rotation has left them behind, some that are made for one connection.
 
         A replica learns of a rotation from the log. After a long absence, it needs the archive of another to read that.
         """
-        own = self._replica.credentials.current if self._replica.credentials else None
+        own = self._loaded_credentials()
         if own is None or self._issuer is None or self._replica.keys.store.get(AUTHORITY) is None:
             return own
         with suppress(AuthorityNotHeld, TrustError):  # The renewal reports these.
@@ -150,11 +153,13 @@ class Copying:
         logged = ""
         while address:
             pause_s, problem = INTERVAL_S, ""
+            credentials = self._loaded_credentials()
             try:
                 async with Dialer(OPTIONS) as dialer, await self._open(dialer, address) as opened:
                     stub = content_pb2_grpc.ContentServiceStub(opened.channel)
                     try:
-                        await self._copy_additions(stub, request)
+                        await self._copy_additions(stub, request, credentials)
+                        continue  # Reconnect at once with the renewed certificate.
                     except _LINK_ERRORS:
                         raise
                     except _STORE_ERRORS as error:
@@ -169,11 +174,16 @@ class Copying:
                 _log.warning("failed to copy from another replica", extra=fields)
             await asyncio.sleep(pause_s)
 
-    async def _copy_additions(self, stub: Any, request: content_pb2.GetAdditionsRequest) -> None:
-        """Runs until an error. `request` keeps the progress, for the next connection."""
+    async def _copy_additions(
+        self, stub: Any, request: content_pb2.GetAdditionsRequest, credentials: Credentials | None
+    ) -> None:
+        """Runs until an error, or until `credentials` have been renewed and no index is being copied.
+
+        `request` keeps the progress, for the next connection.
+        """
         indexing: asyncio.Task[None] | None = None
         try:
-            while True:
+            while indexing is not None or self._loaded_credentials() is credentials:
                 reply = await stub.GetAdditions(request, timeout=SILENCE_S)
                 self._feeds.heard(request.source, reply.feed_stamp)
                 if reply.has_gap or (indexing is None and not request.has_index):

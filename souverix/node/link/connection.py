@@ -23,7 +23,15 @@ from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, Sta
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.effects import Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
+from souverix.node.link.effects import (
+    CERTIFICATE_RENEWED,
+    Dial,
+    Effect,
+    Send,
+    SendGoodbye,
+    SendHeartbeat,
+    SendResult,
+)
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED, LinkState, Trigger
 from souverix.tasks import restart_on_failure, spawn
@@ -192,7 +200,7 @@ class Connection:
             try:
                 await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
                 if reader.cancelled():  # So a read ends if the dialler has cancelled the call.
-                    self._apply_all(self.link.redial("the certificate was renewed", self._now_s()))
+                    self._apply_all(self.link.redial(CERTIFICATE_RENEWED, self._now_s()))
                 if self.link.state is LinkState.STOPPED:
                     await asyncio.wait({reader}, timeout=self.link.closing_timeout_s)
             finally:

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.link.link_states import Trigger
 
+#: `LinkClosed.detail` when the agent reconnects in order to present its new certificate.
+CERTIFICATE_RENEWED = "the certificate was renewed"
+
 
 @dataclass(frozen=True, slots=True)
 class Dial:

@@ -17,6 +17,7 @@ from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import key_id_of
 from federation.state.retirement import retirement_of
 from federation.state.state import State
+from souverix.trust.authority import NOTICE_SHARE
 from souverix.v1 import attention_pb2
 
 CERTIFICATE_ENDING = AttentionKind(
@@ -28,10 +29,6 @@ CERTIFICATE_ENDING = AttentionKind(
     group_step="get attention --kind certificate-ending --domain {domain}",
     from_log=False,
 )
-
-#: A certificate expires soon when less than this share of its lifetime is left: half of the last third, in which the
-#: renewal is attempted.
-NOTICE_SHARE = 1 / 6
 
 
 @probe(slow=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
+from datetime import timedelta
 from typing import Any
 
 import grpc
@@ -24,6 +26,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2, replica_pb2
 from tests.process.controller.replicas.replicated import SBOM, Replicas, joined, upload
 from tests.unit.controller.enrolling import DOMAIN
@@ -175,3 +178,32 @@ async def test_only_the_controller_itself_gets_content(replicas: Replicas) -> No
                 stub.DownloadContent(content_pb2.DownloadContentRequest(chunk=digest)),
             ):
                 assert await call.code() == grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    second, authenticator = await replicas.start("r2"), replicas.hosts["r1"].authenticator
+    assert authenticator is not None
+    assert second.issuer is not None
+    for name in replicas.hosts:
+        await replicas.in_step(name)
+    expiries, authenticate = deque[object](maxlen=4), authenticator.of_call
+
+    def record_expiry(context: Any) -> Any:
+        client = authenticate(context)
+        expiries.append(client.not_after)
+        return client
+
+    monkeypatch.setattr(authenticator, "of_call", record_expiry)
+    await until(lambda: expiries, "a call with the old certificate")
+    caplog.clear()
+    key = new_tls_key()
+    second.issuer.controller_life += timedelta(hours=1)
+    chain = second.issuer.issue_own(key.public_key())
+
+    second.replica.keys.store.write_identity(to_pem(key), chain)
+
+    await until(lambda: set(expiries) == {chain[0].not_valid_after_utc}, "the new certificate")
+    assert not (await upload(replicas.stubs["r1"], b"payload")).lacking_replicas
+    assert "failed to copy" not in caplog.text

@@ -13,6 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
+from souverix.trust.authority import renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
@@ -80,3 +81,19 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
     await Clock.running().advance(seconds=0.1)
     assert followed.held.current is before
     assert caplog.text.count("failed to reload certificates") == 1
+
+
+@pytest.mark.parametrize(("lifetime_share", "warnings"), [(0.8, 0), (0.9, 1)])
+async def test_only_an_overdue_renewal_logs_a_warning(
+    followed: Followed,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    lifetime_share: float,
+    warnings: int,
+) -> None:
+    now = renewal_time(followed.held.current.leaf, lifetime_share)
+    monkeypatch.setattr(certificates, "utc_now", lambda: now)
+
+    await Clock.running().advance(seconds=0.1)
+
+    assert caplog.messages == ["certificate renewal is overdue"] * warnings
