@@ -1,4 +1,4 @@
-"""Encrypts the copies of membership decisions (`federation.writes.membership_copies`).
+"""Encrypts the copies of membership decisions (`federation.writes.membership_copies`) and the join tokens of children.
 
 The keys are derived from the controller's signing keys. Every replica and every backup has those, and a restored
 controller cannot write without them, so there is no additional key to lose. The cipher is AES-SIV (RFC 5297), which
@@ -15,9 +15,6 @@ from typing import Protocol
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-_ENCRYPTION_KEY = b"souverix.membership-copy.encryption.v1"
-_DIGEST_KEY = b"souverix.membership-copy.digest.v1"
-
 #: Plaintexts are padded to a multiple of this size (ISO/IEC 7816-4), which hides the lengths of names.
 _PADDED_BYTES = 512
 _PADDING_START = b"\x80"
@@ -31,26 +28,35 @@ class SigningKey(Protocol):
 
 
 class MembershipCipher:
-    """Implements `Cipher`. `signing_keys` returns the controller's signing keys, starting with the active one."""
+    """Implements `Cipher`. `signing_keys` returns the controller's signing keys, starting with the active one.
 
-    def __init__(self, signing_keys: Callable[[], Sequence[SigningKey]]) -> None:
+    Each `purpose` has its own keys, so that one kind of record cannot be passed off as another.
+    """
+
+    def __init__(
+        self, signing_keys: Callable[[], Sequence[SigningKey]], purpose: str = "membership-copy"
+    ) -> None:
         self._signing_keys = signing_keys
+        self._encryption_label = f"souverix.{purpose}.encryption.v1".encode()
+        self._digest_label = f"souverix.{purpose}.digest.v1".encode()
 
     def digests(self, name: bytes) -> Iterator[str]:
         """See `Cipher.digests`."""
         for key in self._signing_keys():
-            yield hmac.digest(key.derive_key(_DIGEST_KEY), name, "sha256")[:16].hex()
+            yield hmac.digest(key.derive_key(self._digest_label), name, "sha256")[:16].hex()
 
     def encrypt(self, plaintext: bytes) -> bytes:
         """See `Cipher.encrypt`."""
         padded = plaintext + _PADDING_START
         padded += bytes(-len(padded) % _PADDED_BYTES)
-        return AESSIV(self._signing_keys()[0].derive_key(_ENCRYPTION_KEY)).encrypt(padded, None)
+        return AESSIV(self._signing_keys()[0].derive_key(self._encryption_label)).encrypt(
+            padded, None
+        )
 
     def decrypt(self, ciphertext: bytes) -> bytes | None:
         """See `Cipher.decrypt`."""
         for key in self._signing_keys():
             with suppress(InvalidTag):
-                padded = AESSIV(key.derive_key(_ENCRYPTION_KEY)).decrypt(ciphertext, None)
+                padded = AESSIV(key.derive_key(self._encryption_label)).decrypt(ciphertext, None)
                 return padded.rpartition(_PADDING_START)[0]
         return None

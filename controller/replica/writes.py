@@ -83,6 +83,8 @@ class WriteContext(NamedTuple):
     check_rules: Callable[[WriteContext], None] | None = None
     #: True if the controller is cut off from its parent, and may decide only what its autonomy allows.
     is_bound: bool = False
+    #: Adds details that the written facts do not show to the audit entry of a client's write.
+    add_audit_details: Callable[[dict[str, str]], None] = lambda _: None
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
         """Drafts one event of this request."""
@@ -280,8 +282,14 @@ class Writer:
             if unconfirmed:
                 self._check_not_forwarded(call)
         mark = proposal.mark()
+        details: dict[str, str] = {}
         context = WriteContext(
-            proposal, call.caller.principal, unconfirmed, call.request_id, digest
+            proposal,
+            call.caller.principal,
+            unconfirmed,
+            call.request_id,
+            digest,
+            add_audit_details=details.update,
         )
         call.decide(context)
         drafts = proposal.drafts_since(mark)
@@ -292,7 +300,7 @@ class Writer:
             proposal.revert(mark)
             return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed)
         if positions:
-            record = call.caller.audit_record(call.method, call.request)
+            record = call.caller.audit_record(call.method, call.request, details=details or None)
             record.resource, record.request_id = call.resource, call.request_id
             if unconfirmed:
                 record.reason = "UNCONFIRMED"

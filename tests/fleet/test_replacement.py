@@ -18,6 +18,7 @@ from tests.fleet.replication import (
     stream_heads,
 )
 from tests.fleet.runtime import run_command
+from tests.process.secret_search import files_with
 
 
 def parent_of(zone: Controller) -> Controller:
@@ -198,3 +199,37 @@ def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
     for controller in (root, island):
         assert policies(controller, "island").keys() == {"before", "after"}
         assert_log_verifies(controller)
+
+
+def test_an_encrypted_token_survives_a_signing_key_rotation(fleet: Fleet) -> None:
+    token = fleet.root.create_token("--child", "zone")
+    fleet.root.ctl("federation rotate-key")
+
+    Controller(fleet, "zone", fleet.root).install("join", token)
+
+    assert len(audit_entries(fleet.root, "controller.joined")) == 1
+
+
+def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) -> None:
+    root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
+    zone = fleet.add_controller("hidden-zone")
+    root.ctl("create policy hidden-zone/hidden-policy --yes --secret password=-", stdin="lost")
+    token = replacement_token(zone)
+    destroy(zone)
+    assert "hidden-policy" in zone.install("join", token).err
+    unused = root.ctl("create token global --child hidden-plan -o json").json["token"]
+    root.ctl("delete token", f"global/{unused['id']}")
+
+    bundle = root.export_bundle(sibling)[0].parent
+
+    assert files_with(bundle, "join-tokens/")
+    for private in ("hidden-", "flood"):
+        assert not files_with(bundle, private)
+    listed = root.ctl("get tokens").out
+    for private in ("replacement controller hidden-zone", "flood", "hidden-plan"):
+        assert private in listed
+    records = (entry.record for entry in audit_entries(root, "CreateJoinToken"))
+    [record] = (each for each in records if each.justification == "flood")
+    assert (record.details["child"], record.details["replace"]) == ("hidden-zone", "true")
+    root.send_bundle(sibling, "--full")
+    assert "controller (hidden)" in sibling.ctl("get tokens --domain global").out

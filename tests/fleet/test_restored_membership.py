@@ -205,8 +205,6 @@ def test_a_stolen_ca_stays_withdrawn(fleet: Fleet) -> None:
 def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> None:
     root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
     zone = fleet.add_controller("hidden-zone")
-    root.send_bundle(sibling)
-    sibling.send_bundle(root)
 
     root.ctl("pki revoke user:hidden-user --domain hidden-zone --reason", REASON)
     root.ctl("federation revoke-controller hidden-zone-control --reason", REASON)

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
+from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.children import check_can_delegate
 from controller.features.enrollment.makers import is_orphaned, predates_revocation, role_for
 from controller.features.enrollment.replacement import why_not_replaceable
@@ -195,7 +196,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 incarnation=restored_incarnation(context.proposal, domain),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
-            context.write(domain, subject, JOIN_TOKEN, record)
+            context.write(domain, subject, JOIN_TOKEN, self._stored_form(context, record))
             is_decided_here = True
 
         reply = await self.write(request, caller, domain, subject, decide)
@@ -242,8 +243,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return await self.replace(request, caller, request, revoke)
 
     def complete(self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str) -> None:
-        """Adds the present state."""
+        """Adds the present state, and the encrypted fields if this controller can decrypt them."""
         record = JOIN_TOKEN.require(facts, resource.domain, subject)
+        if decrypted := decrypt_record(record, self._replica.signer):
+            resource.spec.CopyFrom(decrypted.spec)
+            resource.used_by = decrypted.used_by
         resource.state = tokens.state_at(record, wall_clock_ms())
         if resource.domain == self._own_domain and is_orphaned(
             self._replica.authorizer, record, resource.domain
@@ -260,6 +264,16 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:
         """Tells whether a list shows a token."""
         return not request.states or resource.state in request.states
+
+    def _stored_form(self, context: WriteContext, record: tokens.Record) -> tokens.Record:
+        """Encrypts a new record if it is for a child, and then names the child in the request's audit entry."""
+        spec = record.spec
+        if spec.kind != enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:
+            return record
+        context.add_audit_details({"child": spec.name, "replace": str(spec.replace).lower()})
+        if spec.level:
+            context.add_audit_details({"level": enum_field_name(spec, "level")})
+        return encrypt_record(record, self._replica.signer)
 
     def _check_child_id(self, spec: enrollment_pb2.JoinTokenSpec, parent: str) -> None:
         """Raises `AlreadyExists` if a new child's id is taken, and `WrongState` if a child cannot be replaced."""

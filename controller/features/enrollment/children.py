@@ -9,12 +9,14 @@ from functools import partial
 from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.renewal import key_in
 from controller.features.enrollment.replacement import draft_replacement, report_losses
 from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
+from controller.fleet.facts import Facts, resource_name
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
@@ -69,7 +71,7 @@ class ChildAdmission:
 
         journal = self._replica.journal()
         # Before the directory is read for a stranger.
-        spec = tokens.required_record(self._replica.state, presented, self._own_domain, _KIND).spec
+        spec = self._read_token(self._replica.state, presented).spec
         replacement = await report_losses(self._replica, spec.name) if spec.replace else None
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
@@ -89,7 +91,7 @@ class ChildAdmission:
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
             recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
             record, is_repeat = tokens.redeem(
-                proposal, presented, self._own_domain, _KIND, key_hash, proposal.wall_ms
+                self._read_token(proposal, presented), presented, key_hash, proposal.wall_ms
             )
             if is_repeat:
                 self._check_is_child(record, request.signing_key)
@@ -110,11 +112,21 @@ class ChildAdmission:
     def is_in_sync(self, token: str) -> bool:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
         self._replica.journal()  # Only the leader has sessions.
-        record = tokens.required_record(
-            self._replica.state, tokens.read(token), self._own_domain, _KIND
-        )
+        record = self._read_token(self._replica.state, tokens.read(token))
         driver = self._links.syncing().get(controller_id_of(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
+
+    def _read_token(self, facts: Facts, presented: tokens.PresentedToken) -> tokens.Record:
+        """Returns the decrypted record of a child's token. Raises `EnrollmentRefused`."""
+        stored = tokens.required_record(facts, presented, self._own_domain, _KIND)
+        record = decrypt_record(stored, self._replica.signer)
+        if record is None:
+            raise EnrollmentRefused(
+                "JOIN_TOKEN_REVOKED",
+                "the token was created with a signing key that this controller no longer has; ask for another",
+                subject=resource_name(presented.domain, presented.subject),
+            )
+        return record
 
     def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
         """Raises `EnrollmentRefused` if the domain of a used token is gone, or its key is revoked."""
@@ -147,7 +159,8 @@ class ChildAdmission:
         controller, principal = controller_id_of(domain), f"token:{presented.id}"
         certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
         record.certificate = to_der(certificate)
-        proposal.write(self._own_domain, presented.subject, JOIN_TOKEN, record, principal=principal)
+        stored = encrypt_record(record, self._replica.signer)
+        proposal.write(self._own_domain, presented.subject, JOIN_TOKEN, stored, principal=principal)
         if spec.replace:
             draft_replacement(
                 proposal,

@@ -151,9 +151,8 @@ class ReplicaAdmission:
         """Raises `EnrollmentRefused`. A repeat gets the present keys, so it ends with the token's life."""
         presented, now_ms = tokens.read(request.token), wall_clock_ms()
         request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
-        record, is_repeat = tokens.redeem(
-            facts, presented, self._own_domain, _KIND, request_hash, now_ms
-        )
+        record = tokens.required_record(facts, presented, self._own_domain, _KIND)
+        record, is_repeat = tokens.redeem(record, presented, request_hash, now_ms)
         if not tokens.is_revocable(record, now_ms):
             tokens.check_open(record, presented, now_ms)
             raise tokens.used_up(record, presented)

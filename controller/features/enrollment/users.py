@@ -52,8 +52,9 @@ class UserAdmission:
         domain, kind = self._own_domain, enrollment_pb2.ENROLLMENT_KIND_USER
 
         def decide(proposal: Proposal) -> bytes:
+            record = tokens.required_record(proposal, presented, domain, kind)
             record, is_repeat = tokens.redeem(
-                proposal, presented, domain, kind, public_key_hash(key), proposal.wall_ms
+                record, presented, public_key_hash(key), proposal.wall_ms
             )
             if not is_repeat:
                 leaf = self._issuer.issue(key, Kind.USER, record.spec.name)

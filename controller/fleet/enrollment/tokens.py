@@ -158,17 +158,11 @@ def required_record(
 
 
 def redeem(
-    facts: Facts,
-    presented: PresentedToken,
-    own_domain: str,
-    kind: enrollment_pb2.EnrollmentKind,
-    key_hash: bytes,
-    now_ms: int,
+    record: Record, presented: PresentedToken, key_hash: bytes, now_ms: int
 ) -> tuple[Record, bool]:
-    """Uses a token that names its only holder. Returns its record, which the caller writes, and whether the same keys
-    have used it before. Raises `EnrollmentRefused`.
+    """Uses a token that names its only holder. Returns its new record, which the caller writes, and whether the same
+    keys have used it before. Raises `EnrollmentRefused`.
     """
-    record = required_record(facts, presented, own_domain, kind)
     if is_used_up(record):
         if record.key_hash != key_hash:
             raise used_up(record, presented)

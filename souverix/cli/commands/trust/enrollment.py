@@ -100,6 +100,8 @@ ENROLLMENTS = Resource(
 
 def _holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     kind = plain(enum_field_name(spec, "kind"))
+    if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and not spec.name:
+        return f"{kind} (hidden)"  # Only the child's parent can decrypt the name.
     if spec.replace:
         kind = f"replacement {kind}"
     if spec.max_uses > 1:

@@ -1,0 +1,50 @@
+"""Encrypts the fields of a join token that describe a child controller, because its siblings replicate the record."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from controller.fleet.enrollment.tokens import Record
+from controller.pki.membership_cipher import MembershipCipher
+from controller.pki.signing_keys import SigningKeys
+
+_PURPOSE = "join-token"
+
+_PRIVATE_FIELDS = FieldMask(
+    paths=[
+        "spec.name",
+        "spec.level",
+        "spec.replace",
+        "spec.reason",
+        "used_by",
+        "key_hash",
+        "certificate",
+    ]
+)
+
+
+def encrypt_record(record: Record, keys: SigningKeys) -> Record:
+    """Returns the form of `record` to store, with its private fields encrypted for the holder of `keys`."""
+    private, stored = Record(), deepcopy(record)
+    _PRIVATE_FIELDS.MergeMessage(record, private)
+    # Merging from an empty record clears the masked fields.
+    _PRIVATE_FIELDS.MergeMessage(Record(spec={}), stored)
+    stored.ciphertext = MembershipCipher(keys.history, _PURPOSE).encrypt(
+        private.SerializeToString()
+    )
+    return stored
+
+
+def decrypt_record(stored: Record, keys: SigningKeys) -> Record | None:
+    """Reverses `encrypt_record`. Returns None if `stored` was not encrypted with one of `keys`."""
+    if not stored.ciphertext:
+        return None
+    plaintext = MembershipCipher(keys.history, _PURPOSE).decrypt(stored.ciphertext)
+    if plaintext is None:
+        return None
+    record = deepcopy(stored)
+    record.ClearField("ciphertext")
+    record.MergeFromString(plaintext)
+    return record
