@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from controller.fleet.enrollment.hardware import ENTRIES, MAKERS, enrolling_domain
-from controller.fleet.revocation.nodes import revoked_principal
+from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.trust_score import PresentDoubts, score_of
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
 from federation.events.aspects import EXISTENCE, REVOCATION
@@ -77,11 +77,12 @@ def _mark_revoked(
     """Has the nodes read again that some revocations, each a domain and a subject, may concern."""
     domains = set()
     for domain, subject in revocations:
-        kind, _, name = revoked_principal(state, domain, subject).partition(":")
-        if not kind:
-            domains.add(domain)
-        elif kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.row_of(name)) is not None:
-            columns.column("stale")[row] = READ
+        for principal in revoked_principals(state, domain, subject):
+            kind, _, name = principal.partition(":")
+            if not kind:
+                domains.add(domain)
+            elif kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.row_of(name)) is not None:
+                columns.column("stale")[row] = READ
     if domains:
         issuers = columns.values["issuer"].values
         is_concerned = np.array([each.partition("/")[0] in domains for each in issuers])

@@ -63,7 +63,7 @@ class Aspect(str, Generic[B]):
     An aspect equals its name, which is how snapshots and the API refer to it.
     """
 
-    __slots__ = ("backlog_kind", "contested", "lane", "message", "options")
+    __slots__ = ("backlog_kind", "contested", "grow_only", "lane", "message", "options")
 
     message: type[B]
     #: The declaration. The attributes below repeat the parts that the hot paths read.
@@ -71,6 +71,8 @@ class Aspect(str, Generic[B]):
     lane: Lane
     #: True if concurrent values are a conflict for operators.
     contested: bool
+    #: True if no write supersedes another, so that a key keeps all its values.
+    grow_only: bool
     #: What the replication lag counts it as: message, config, policy or version.
     backlog_kind: str
 
@@ -79,7 +81,8 @@ class Aspect(str, Generic[B]):
         aspect = super().__new__(cls, name)
         aspect.message, aspect.options = message, options
         aspect.lane = Lane(options.lane)
-        aspect.contested = options.merge != aspect_pb2.MERGE_SILENTLY
+        aspect.grow_only = options.merge == aspect_pb2.MERGE_BY_UNION
+        aspect.contested = options.merge != aspect_pb2.MERGE_SILENTLY and not aspect.grow_only
         backlog_kind = aspect_pb2.BacklogKind.Name(options.backlog)
         aspect.backlog_kind = backlog_kind.removeprefix("BACKLOG_KIND_").lower()
         return aspect

@@ -3,6 +3,8 @@
 The state of a key is the set of writes that no other write has seen. A merge builds the union of two sets and removes
 the writes that another one has seen. So merging is commutative, associative and idempotent: the order in which events
 arrive does not matter, and no concurrent write is lost silently.
+
+A grow-only aspect keeps every write, whatever the others claim to have seen.
 """
 
 from __future__ import annotations
@@ -75,6 +77,8 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
 
     Returns the same object if the key already holds the write, or a write that has seen it.
     """
+    if write.aspect.grow_only:
+        return siblings if write.dot in (each.dot for each in siblings) else (*siblings, write)
     origin, sequence, context = write.origin, write.sequence, write.context
     if len(siblings) == len(context) == 1:
         # The usual case: the write has seen just the held value, which had seen nothing as late as the write.

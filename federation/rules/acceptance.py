@@ -16,6 +16,7 @@ from federation.events.aspects import (
     CERTIFICATE_AUTHORITY,
     DECLARED,
     GENESIS,
+    KEY_GRANT,
     KEY_SUCCESSION,
     ROOT_SUCCESSION,
     RUN_DECISION,
@@ -146,6 +147,11 @@ def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: Authori
         known = table.record_of(stream.domain)
         if known is not None and known.parent != body.parent:
             return "PARENT_CHANGED"
+    elif write.aspect == KEY_GRANT:
+        # A key in an ancestor's name would let the author forge that ancestor's events and cap their timestamps.
+        ancestors = (table.path_of(stream.domain) or ())[:-1]
+        if not keys.domains_of(body.controller).isdisjoint(ancestors):
+            return "NOT_ABOVE_ORIGIN"
     elif write.aspect in BATCH_DECISION_ASPECTS:
         if not _is_above(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"

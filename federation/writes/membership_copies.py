@@ -200,7 +200,9 @@ class MembershipCopies:
         domain, _, aspect = decision.key
         if self._state.authority.path_of(domain) is not None:
             is_due = aspect != AUTHORITY and self._is_below(domain)
-            return [decision] if is_due and _is_lost(self._state, decision) else []
+            return (
+                [decision] if is_due and _is_lost(self._state, self._own_domain, decision) else []
+            )
         self._orphans[copy] = decision
         # A domain that joined and was retired after the backup returns as retired. This keeps its ID reserved, and
         # keeps the domain keys that it knew out of use.
@@ -242,10 +244,16 @@ def _is_void(state: State, decision: Decision) -> bool:
     return limit is not None and write.sequence > limit.last
 
 
-def _is_lost(state: State, decision: Decision) -> bool:
+def _is_lost(state: State, own_domain: str, decision: Decision) -> bool:
     """Returns whether the state has neither a decision nor a write that supersedes it."""
     key, write = decision
     values = state.siblings(key)
+    if key.aspect.grow_only:
+        # A downstream controller can forge a value with the same timestamp.
+        trusted = state.authority.controllers_above(own_domain)
+        return all(
+            each.stamp != write.stamp for each in values if each.origin.controller in trusted
+        )
     if any(each.stamp == write.stamp or covers(each.context, write.dot) for each in values):
         return False
     return not is_preempted(state, key, Origin(state.controller, state.own_incarnation()))

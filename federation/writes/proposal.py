@@ -230,7 +230,7 @@ class Proposal:
         context: Context | None = None,
         last_write_wins: bool | None = None,
     ) -> Write[B]:
-        """Drafts one event, which replaces all current values of its key, and returns the write.
+        """Drafts one event, which replaces all current values of its key unless grow-only, and returns the write.
 
         `report` is (source, number) of a node's report. An event moved from another domain keeps its `stamp`. It has
         seen nothing of the old domain; `context` says what it has seen in the new one. `last_write_wins` is given for
@@ -248,7 +248,7 @@ class Proposal:
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
-        seen = context_of(siblings) if context is None else context
+        seen = context_of(() if aspect.grow_only else siblings) if context is None else context
         resolves = self._resolved(key, siblings, seen) if len(siblings) > 1 else ()
         sequence = self._next.get(stream) or self.state.received(stream) + 1
         term = self._terms.get(domain) or self.state.authority.term_of(domain)

@@ -12,6 +12,7 @@ from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revocation.entries import MAX_IN_FORCE, read_entry
+from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.revocation.targets import (
     COLLECTION,
     is_subject,
@@ -80,19 +81,17 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             name = self.kind.name(domain, subject)
             check_etag(request.etag, self.kind.etag(facts, domain, subject), name)
             self._check_quota(domain, subject)
-            earlier = read_entry(facts, domain, subject)
-            earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
             context.write(
                 domain,
                 subject,
                 REVOCATION,
-                spec_of(revocation_request, request.reason, earlier_s, facts.wall_ms),
+                spec_of(revocation_request, request.reason, facts.wall_ms),
             )
 
         return await self.write(request, caller, domain, subject, decide)
 
     def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
-        """Returns a revocation, with all its concurrent values combined, or None if it does not exist here."""
+        """Returns a revocation, with all its values combined, or None if it does not exist here."""
         revocation, entry = super().read(facts, domain, subject), read_entry(facts, domain, subject)
         if revocation is None or entry is None:
             return None
@@ -112,8 +111,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
     def matches(self, request: Any, resource: revocation_pb2.Revocation) -> bool:
         """Tells whether a list shows a revocation."""
-        spec = resource.spec
-        principals = ("", spec.principal, spec.certificates.identity.principal)
+        principals = ("", *revoked_principals(self._state, *self.kind.named(resource.name)))
         return request.principal in principals and (request.show_expired or not resource.expired)
 
     def _check_reach(self, domain: str) -> None:

@@ -1,13 +1,13 @@
 """The index of revocations in force, and the callers that still use a revoked certificate.
 
-A revocation cannot be undone. If one key has several concurrent values, the latest time and the longest duration count,
-whichever value won. So the result does not depend on the order in which a controller receives them.
+A revocation cannot be undone or weakened. Its key keeps every value ever written, and the latest time and the longest
+duration count. Enforcement must never depend on the winning value alone, because a compromised zone can write that.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -50,8 +50,9 @@ class Entry(NamedTuple):
     revoke_ms: int
     by: str
     reason: str
-    #: The owner of the named certificate. Empty: unknown, or the subject already names the owner.
-    principal: str
+    #: Every principal that a value names as the certificate's owner, with the latest time of such a value. Empty:
+    #: unknown, or the subject already names the owner.
+    revoke_ms_by_owner: Mapping[str, int]
 
     @property
     def key(self) -> tuple[str, str]:
@@ -70,6 +71,7 @@ def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
     by_identity = subject.startswith(f"{COLLECTION}/identity-")
     ends = [each.expire_time.ToMilliseconds() for each in specs if each.HasField("expire_time")]
     spec: revocation_pb2.RevocationSpec = winner.body()
+    owners = sorted((each.revoke_time.ToMilliseconds(), each.principal) for each in specs)
     return Entry(
         domain,
         subject,
@@ -78,7 +80,7 @@ def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
         spec.revoke_time.ToMilliseconds(),
         winner.principal,
         spec.reason,
-        spec.principal,
+        {owner: revoke_ms for revoke_ms, owner in owners if owner},
     )
 
 
@@ -166,7 +168,8 @@ class Revocations:
         """Returns when a single certificate of an identity was last revoked (ms since the epoch). 0: never."""
         self._refresh()
         subjects = self._subjects_by_owner.get((domain, principal), ())
-        return max((self._entries[domain, each].revoke_ms for each in subjects), default=0)
+        entries = (self._entries[domain, each] for each in subjects)
+        return max((entry.revoke_ms_by_owner[principal] for entry in entries), default=0)
 
     def has_revoked_since(self, domain: str, principal: str, since_ms: int) -> bool:
         """Tells whether a single certificate of an identity was revoked after a time, or all that it had then. Ended
@@ -221,10 +224,10 @@ class Revocations:
         fingerprint = fingerprint_in(subject)
         if fingerprint is not None:
             self._fingerprints[domain].add(fingerprint)
-        if entry.principal:
-            owner = (domain, entry.principal)
+        for principal, revoke_ms in entry.revoke_ms_by_owner.items():
+            owner = (domain, principal)
             self._subjects_by_owner[owner].add(subject)
-            self._last_single_ms[owner] = max(self._last_single_ms.get(owner, 0), entry.revoke_ms)
+            self._last_single_ms[owner] = max(self._last_single_ms.get(owner, 0), revoke_ms)
         if entry.expire_ms is not None:
             self._expiries.put((domain, subject), entry.expire_ms)
 
@@ -237,11 +240,11 @@ class Revocations:
         fingerprint = fingerprint_in(subject)
         if fingerprint is not None:
             self._fingerprints[domain].discard(fingerprint)
-        single = self._subjects_by_owner.get((domain, entry.principal))
-        if single is not None:
+        for principal in entry.revoke_ms_by_owner:
+            single = self._subjects_by_owner[domain, principal]
             single.discard(subject)
             if not single:
-                del self._subjects_by_owner[domain, entry.principal]
+                del self._subjects_by_owner[domain, principal]
 
 
 #: How many callers are remembered: more than anybody will read. Above it, those that were silent longest are forgotten.

@@ -52,10 +52,8 @@ def revocation_of(
     certificates = revocation_pb2.RevokedCertificates()
     certificates.identity.principal = principal
     key = Key(issuer, subject_of_identity(principal), REVOCATION)
-    earlier = read_entry(facts, issuer, key.subject)
-    earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
     request = RevocationRequest(certificates, key.subject, None)
-    return key, spec_of(request, reason, earlier_s, now_ms)
+    return key, spec_of(request, reason, now_ms)
 
 
 def issuer_of(facts: Facts, domain: str, subject: str, chain: facts_pb2.TrustChain | None) -> str:
@@ -104,7 +102,7 @@ def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
     return any(read_entry(facts, *key) for each in issued for key in each.keys)
 
 
-def revoked_principal(facts: Facts, domain: str, subject: str) -> str:
-    """Returns whose certificates a revocation names, such as "node:edge-7"; empty if that is not known."""
-    spec = REVOCATION.read(facts, domain, subject)
-    return (spec.certificates.identity.principal or spec.principal) if spec else ""
+def revoked_principals(facts: Facts, domain: str, subject: str) -> set[str]:
+    """Returns the owners that a revocation's values name, such as "node:edge-7". An unknown owner is "" there."""
+    specs = (each.body() for each in facts.siblings(Key(domain, subject, REVOCATION)))
+    return {spec.certificates.identity.principal or spec.principal for spec in specs}

@@ -207,18 +207,16 @@ def read_request(
 
 
 def spec_of(
-    revocation_request: RevocationRequest, reason: str, earlier_s: int, now_ms: int
+    revocation_request: RevocationRequest, reason: str, now_ms: int
 ) -> revocation_pb2.RevocationSpec:
-    """Returns the fact to write. Raises `InvalidWrite`, `WrongState`. `earlier_s` is the time, in seconds, before which
-    the identity's certificates are already revoked.
-    """
+    """Returns the fact to write. Raises `InvalidWrite`, `WrongState`."""
     spec = revocation_pb2.RevocationSpec(reason=reason, principal=revocation_request.principal)
     spec.certificates.CopyFrom(revocation_request.certificates)
     spec.revoke_time.FromMilliseconds(now_ms)
     expire_ms = revocation_request.expire_ms
     if revocation_request.certificates.HasField("identity"):
         identity = spec.certificates.identity
-        before_s = max(earlier_s, _whole_seconds(identity, now_ms))
+        before_s = _whole_seconds(identity, now_ms)
         identity.issued_before.CopyFrom(Timestamp(seconds=before_s))
         expire_ms = before_s * 1000 + _LEAF_LIFE_MS
     if expire_ms is not None:

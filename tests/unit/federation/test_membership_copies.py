@@ -37,15 +37,17 @@ def restore(at: MemoryController, offset: int) -> None:
             at.receive("sibling-control", run)
 
 
-def retire(at: MemoryController, domain: str) -> None:
+def retire(at: MemoryController, domain: str, seen: Context | None = None) -> None:
     retirement = authority_pb2.Retirement(domain=domain)
-    at.submit(lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice"))
+    at.submit(
+        lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice", context=seen)
+    )
 
 
-def revoke(at: MemoryController, name: str, reason: str = "", seen: Context | None = None) -> Key:
+def revoke(at: MemoryController, name: str, reason: str = "") -> Key:
     key = Key("zone", f"revocations/{name}", REVOCATION)
     spec = revocation_pb2.RevocationSpec(reason=reason)
-    at.submit(lambda p: p.write(*key, spec, principal="user:alice", context=seen))
+    at.submit(lambda p: p.write(*key, spec, principal="user:alice"))
     return key
 
 
@@ -151,17 +153,42 @@ def test_a_child_cannot_forge_a_copy(
 def test_a_forged_context_does_not_cause_endless_writes(
     root: MemoryController, zone: MemoryController
 ) -> None:
+    controller_below(zone, "site-control", "site")
+    root.receive_from(zone)
     backup = len(root.commits)
-    revoke(root, "bob")
+    retire(root, "site")
     reconcile(root)
     restore(root, backup)
-    revoke(zone, "bob", seen=(Dot(Origin(root.name, 2), 10**9),))
+    retire(zone, "site", seen=(Dot(Origin(root.name, 2), 10**9),))
     root.receive_from(zone)
     before = len(root.commits)
 
     reconcile(root)
 
     assert len(root.commits) <= before + 1
+
+
+@pytest.mark.parametrize("forgery", ["timestamp", "past context", "future context"])
+def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
+    root: MemoryController, zone: MemoryController, forgery: str
+) -> None:
+    backup = len(root.commits)
+    key = revoke(root, "bob", "genuine")
+    [lost] = root.state.siblings(key)
+    reconcile(root)
+    restore(root, backup)
+    stamp, context = {
+        "timestamp": (lost.stamp, ()),
+        "past context": (None, (lost.dot,)),
+        "future context": (None, (Dot(root.identity.origin, 10**9),)),
+    }[forgery]
+    spec = revocation_pb2.RevocationSpec()
+    zone.submit(lambda p: p.write(*key, spec, principal="", stamp=stamp, context=context))
+    root.receive_from(zone)
+
+    reconcile(root)
+
+    assert lost.body() in [each.body() for each in root.state.siblings(key)]
 
 
 def test_the_writes_of_a_child_cause_no_work(

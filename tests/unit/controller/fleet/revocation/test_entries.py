@@ -9,9 +9,12 @@ import pytest
 from controller.fleet.revocation.entries import MAX_CALLERS, Revocations, RevokedCallers
 from controller.fleet.revocation.targets import Issued, is_subject, subject_of, subject_of_identity
 from federation.errors import InvalidWrite
-from federation.events.aspects import REVOCATION
+from federation.events.aspects import KEY_GRANT, REVOCATION
+from federation.events.identifiers import Dot, Key, Lane, StreamId
+from federation.state.timestamp_caps import cap_key, cap_of
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import new_key
 from souverix.v1 import revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -63,6 +66,67 @@ def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
             entry = index.in_force("region-a", subject_of_identity("node:n1"))
             assert entry is not None
             assert entry.expire_ms == 2_000_000
+
+
+@pytest.mark.parametrize("zone_writes_first", [False, True])
+def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first: bool) -> None:
+    root = root_controller()
+    zone = controller_below(root, "zone-control", "zone")
+    key = Key("zone", subject_of_identity("node:n1"), REVOCATION)
+    expired = revocation_pb2.RevocationSpec(expire_time={"seconds": 1})
+    all_root_writes = (Dot(root.identity.origin, 10**9),)
+    zone.submit(lambda p: p.write(*key, expired, principal="", context=all_root_writes))
+
+    if zone_writes_first:
+        root.receive_from(zone)
+    state_revocation(root, "zone", 200, 1000)
+    root.receive_from(zone)
+    zone.receive_from(root)
+
+    for controller in (root, zone):
+        assert Revocations(controller.state, Clock(999_000)).find((), "zone", "node:n1", 199)
+    # An inherited context could make the ancestor's event too large to write.
+    [own] = (each for each in root.state.siblings(key) if each.origin == root.identity.origin)
+    assert not own.context
+
+
+@pytest.mark.parametrize("owner", ["", "node:n1", "node:other"])
+def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> None:
+    root = root_controller()
+    zone = controller_below(root, "zone-control", "zone")
+    key = Key("zone", f"revocations/sha256-{ONE}", REVOCATION)
+    genuine = revocation_pb2.RevocationSpec(principal="node:n1", revoke_time={"seconds": 200})
+    forged = revocation_pb2.RevocationSpec(principal=owner, revoke_time={"seconds": 1})
+    root.submit(lambda p: p.write(*key, genuine, principal="user:a"))
+    zone.receive_from(root)
+
+    zone.submit(lambda p: p.write(*key, forged, principal=""))
+    root.receive_from(zone)
+
+    index = Revocations(root.state, Clock())
+    assert index.revoked_singly_ms("zone", "node:n1") == 200_000
+    assert index.has_revoked_since("zone", "node:n1", 199_000)
+
+
+@pytest.mark.parametrize("domain", ["zone", "site"])
+def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(domain: str) -> None:
+    root = root_controller()
+    zone = controller_below(root, "zone-control", "zone")
+    site = controller_below(zone, "site-control", "site")
+    root.receive_from(zone)
+    now_s = root.now_ms // 1000
+    state_revocation(root, domain, now_s)
+    grant = new_key(zone.state, root.name, "site", site.signer.public_key, 0)
+    cap = cap_of(StreamId(domain, root.identity.origin, Lane.CONTROL), (1, 10**9), b"", 1)
+
+    zone.submit(
+        lambda p: p.write("site", f"controllers/{root.name}", KEY_GRANT, grant, principal="")
+    )
+    zone.submit(lambda p: p.write(*cap_key(domain, cap), cap, principal=""))
+    root.receive_from(zone)
+
+    assert Revocations(root.state, Clock()).find((), domain, "node:n1", now_s - 1)
+    assert not root.state.keys.knows(root.name, grant.key_id)
 
 
 def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
