@@ -214,7 +214,7 @@ def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) ->
     root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
     zone = fleet.add_controller("hidden-zone")
     root.ctl("create policy hidden-zone/hidden-policy --yes --secret password=-", stdin="lost")
-    token = replacement_token(zone)
+    token = root.create_token("--child", zone.name, "--replace", "--reason", "hidden-reason")
     destroy(zone)
     assert "hidden-policy" in zone.install("join", token).err
     unused = root.ctl("create token global --child hidden-plan -o json").json["token"]
@@ -223,13 +223,19 @@ def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) ->
     bundle = root.export_bundle(sibling)[0].parent
 
     assert files_with(bundle, "join-tokens/")
-    for private in ("hidden-", "flood"):
+    for private in ("hidden-zone", "hidden-plan", "hidden-policy", "hidden-reason"):
         assert not files_with(bundle, private)
     listed = root.ctl("get tokens").out
-    for private in ("replacement controller hidden-zone", "flood", "hidden-plan"):
+    for private in ("replacement controller hidden-zone", "hidden-reason", "hidden-plan"):
         assert private in listed
     records = (entry.record for entry in audit_entries(root, "CreateJoinToken"))
-    [record] = (each for each in records if each.justification == "flood")
+    [record] = (each for each in records if each.justification == "hidden-reason")
     assert (record.details["child"], record.details["replace"]) == ("hidden-zone", "true")
-    root.send_bundle(sibling, "--full")
-    assert "controller (hidden)" in sibling.ctl("get tokens --domain global").out
+
+
+def test_only_the_parent_lists_the_child_that_a_token_is_for(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    fleet.root.ctl("create token region --child zone")
+
+    assert "controller zone" in region.ctl("get tokens --domain region").out
+    assert "controller (hidden)" in fleet.root.ctl("get tokens --domain region").out
