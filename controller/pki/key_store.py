@@ -39,6 +39,9 @@ AUTHORITY = "authority"
 #: The entry with the signing key that is about to be put in force.
 NEXT_SIGNING_KEY = "next-signing-key"
 
+#: The entry with the incarnation in which the signing key was last rotated, as a decimal number.
+ROTATION_INCARNATION = "rotation-incarnation"
+
 #: How many signing keys are kept. A replica that has missed this many rotations must join again.
 MAX_SIGNING_KEYS = 64
 
@@ -88,6 +91,11 @@ class SharedKeys:
         """The signing key that is about to be put in force, or None. Raises `KeyUnreadable`."""
         pem = self.entries.get(NEXT_SIGNING_KEY)
         return None if pem is None else _signer(pem)
+
+    @property
+    def rotation_incarnation(self) -> int:
+        """The incarnation in which the signing key was last rotated, or 0."""
+        return int(self.entries.get(ROTATION_INCARNATION, 0))
 
     def has_signed_with(self, key: Ed25519Signer) -> bool:
         """Returns whether a key is among the signing keys."""

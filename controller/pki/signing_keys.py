@@ -5,6 +5,7 @@ The log decides which key is in force; a new key alone changes nothing. A rotati
 - The leader shares the next key with its replicas (`controller.pki.key_sharing`).
 - It writes a statement that it continues with the next key. It signs with it from the following commit on.
 - After a crash in between, the log says which key is in force.
+- If a restore loses the statement, the next leader restates it before it writes anything else.
 
 An operator can offer a key in the file that `trust.signing_key` names, or beside it with `.next` added to its name.
 These files are only read.
@@ -68,6 +69,12 @@ class SigningKeys:
         """Returns the active key, followed by the other stored keys from newest to oldest."""
         stored = reversed(self.store.shared.signing_keys)
         return [self.current, *(key for key in stored if key.key_id != self.key_id)]
+
+    def lost_successors(self) -> tuple[Ed25519Signer, ...]:
+        """Returns the keys that had replaced the active one before the log was restored, oldest first."""
+        stored = self.store.shared.signing_keys
+        ids = [key.key_id for key in stored]
+        return stored[ids.index(self.key_id) + 1 :] if self.key_id in ids else ()
 
     def reload(self) -> None:
         """Reads the operator's files again. Raises `OSError`, `KeyUnreadable`."""

@@ -54,6 +54,7 @@ from controller.replica.retrying_commits import (
     LeaderTask,
     reappend_all,
     record_restore,
+    restate_rotations,
     run_with_retries,
 )
 from controller.replica.tree_position import check_parent
@@ -64,6 +65,7 @@ from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
+from federation.rules.keys import KEY_SUPERSEDED
 from federation.state.moves import PAUSE_REASONS
 from federation.state.state import Applied, State
 from federation.writes.membership_copies import MembershipCopies
@@ -410,7 +412,7 @@ class Replica:
         """Switches to the signing key that is in force according to the log, if this replica has it."""
         self.keys.follow()
         blocked = self.signing_blocked
-        if blocked != self._blocked and blocked in ("", *PAUSE_REASONS):
+        if blocked != self._blocked and blocked in ("", KEY_SUPERSEDED, *PAUSE_REASONS):
             self._blocked_changed.set()
 
     async def _run_as_standby(self) -> LeadershipLease:
@@ -489,6 +491,10 @@ class Replica:
             )
             await asyncio.sleep(RETRY_S)
             return
+        if lost_keys := self.signer.lost_successors():
+            # The old keys must stay valid for all that they signed before their rotation.
+            rotated_in = self.signer.store.shared.rotation_incarnation
+            self.incarnation = max(self.incarnation, rotated_in + 1)
         self._lease = lease
         self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
         journal = Journal(
@@ -506,7 +512,8 @@ class Replica:
         blocked = self._blocked = self.signing_blocked
         self._blocked_changed.clear()
         if not blocked and not (
-            await reappend_all(self.state, self.log, journal)
+            await restate_rotations(journal, lost_keys)
+            and await reappend_all(self.state, self.log, journal)
             and await record_restore(self.state, journal)
         ):
             await journal.close()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -23,6 +23,7 @@ from controller.eventlog.port import Log
 from controller.fleet import recovery, set_back
 from controller.replica.journal import Journal
 from federation.errors import KeyNotInForce, WrongState
+from federation.events.chain import KeyPair
 from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import State
 from federation.writes.proposal import Proposal
@@ -101,6 +102,18 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
                 "writes blocked: the signing key is not in force", extra={"reason": KEY_UNKNOWN}
             )
             await asyncio.sleep(KEY_RETRY_S)
+
+
+async def restate_rotations(journal: Journal, successors: Sequence[KeyPair]) -> bool:
+    """Commits the key rotations that a restore has lost, if any. Returns False if the journal cannot write them."""
+    if successors:
+        try:
+            await journal.submit(lambda proposal: proposal.restate_successions(successors))
+        except (JournalError, LogError) as error:
+            _log.warning("failed to record the restore", extra={"error": str(error)})
+            await asyncio.sleep(RETRY_S)
+            return False
+    return True
 
 
 async def reappend_all(state: State, log: Log, journal: Journal) -> bool:

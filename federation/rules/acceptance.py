@@ -21,10 +21,11 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     RUN_DECISION,
 )
-from federation.events.chain import key_id_of
+from federation.events.chain import key_id_of, seal_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.rules.authority import AuthorityTable
+from federation.rules.key_proofs import KeyName, KeyProof, find_proof
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, ends_of
 from federation.rules.root_succession import ROOT_UNKNOWN
 from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
@@ -106,6 +107,41 @@ def check_run(
     return keys.check_entitlement(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
 
 
+def restating_key(
+    stream: StreamId,
+    seal: event_pb2.Seal,
+    writes: Iterable[Write | None],
+    keys: KeyRing,
+    table: AuthorityTable,
+) -> str:
+    """Returns the known key on whose authority the first of `writes` takes effect, although the seal's key is unknown.
+
+    The writes must begin with restated successions that lead from that key to the seal's, and that key must still be
+    valid here. So a replaced key cannot name a second successor. Otherwise returns an empty string.
+    """
+    restated = []
+    for write in writes:
+        if write is None or write.aspect != KEY_SUCCESSION or not write.body().restated:
+            break
+        restated.append(write)
+    controller, domain = stream.origin.controller, stream.domain
+    proof = find_proof(
+        KeyName(controller, domain, seal.key_id),
+        [write.body().endorsement for write in reversed(restated)],
+        lambda key: keys.knows(controller, key.key_id),
+    )
+    if proof is None or not proof.endorsements:
+        return ""
+    if any((link.controller, link.domain) != (controller, domain) for link in proof.endorsements):
+        return ""  # A key also endorses the keys that it grants to other controllers.
+    anchor, sequence = proof.anchor.key_id, restated[0].sequence
+    if keys.check_entitlement(stream, domain, sequence, sequence, anchor, table):
+        return ""
+    proven = proof.verify(keys.verifier, keys.public_key(controller, anchor) or b"")
+    message = seal_message(stream, seal.sequence, seal.chain_hash)
+    return anchor if proven and keys.verifier.verify(proven, message, seal.signature) else ""
+
+
 def _parent_of_new(stream: StreamId, first: Write | None) -> str:
     """Returns the parent in the authority record that begins a new domain's control stream, or ""."""
     if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
@@ -127,7 +163,7 @@ def check_event(
     elif write.aspect == ADMISSION:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_SUCCESSION:
-        reason = _check_succession(stream, write, seal)
+        reason = _check_succession(stream, write, seal, keys)
     elif write.aspect == ROOT_SUCCESSION:
         reason = _check_root_succession(stream, write.body(), keys, table)
     if not reason and not table.is_known(stream.domain, write.term):
@@ -189,18 +225,30 @@ def _is_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     )
 
 
-def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> str:
+def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing) -> str:
     """Only the controller itself may name its next key. It must also name the last event signed with the old key."""
     body: facts_pb2.KeySuccession = write.body()
     end = ends_of(body.controller, body.ends).get(stream)
     is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream
         and (body.controller, body.incarnation) == stream.origin
-        and body.old_key_id == seal.key_id != body.key_id
-        and body.key_id == key_id_of(body.public_key)
-        and end is not None
-        and end.last_sequence == write.sequence == seal.sequence
+        and body.old_key_id != body.key_id == key_id_of(body.public_key)
     )
+    if not is_valid or end is None:
+        return "SUCCESSION_INVALID"
+    if body.restated:
+        old_key = keys.public_key(body.controller, body.old_key_id)
+        if old_key is None:
+            return KEY_UNKNOWN
+        proof = KeyProof(KeyName(body.controller, body.domain, body.old_key_id), [body.endorsement])
+        is_valid = (
+            write.sequence <= end.last_sequence <= seal.sequence
+            and proof.verify(keys.verifier, old_key) == body.public_key
+        )
+    else:
+        is_valid = (
+            body.old_key_id == seal.key_id and end.last_sequence == write.sequence == seal.sequence
+        )
     return "" if is_valid else "SUCCESSION_INVALID"
 
 

@@ -12,7 +12,8 @@ that it knows, the *anchor*. Suppose a zone rotates from K1 to K2 to K3, and sen
 - If the parent knows that K1 was replaced by K4, the bundle is rejected: K2 may belong to a thief of K1.
 
 The search never continues past a known key, so replaying the endorsement of a revoked key does not revive the key.
-A proof only authenticates a bundle. Keys become valid for events through the log alone (`federation.rules.keys`).
+A proof authenticates a bundle, or a restated succession. Keys become valid for other events through the log alone
+(`federation.rules.keys`).
 """
 
 from __future__ import annotations

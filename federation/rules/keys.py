@@ -156,6 +156,11 @@ class KeyRing:
         """Tells whether a controller changed from this key to another one."""
         return (controller, key_id) in self._ended
 
+    def is_replaced(self, stream: StreamId, key_id: str, table: AuthorityTable) -> bool:
+        """Tells whether the writer of a stream has replaced this key in the stream's domain."""
+        successions = self._ended.get((stream.origin.controller, key_id), ())
+        return any(table.is_within(stream.domain, each.domain) for each in successions)
+
     def is_revoked(self, controller: str, domain: str, key_id: str, table: AuthorityTable) -> bool:
         """Tells whether the controller of `domain` was revoked, and this key was not introduced after that."""
         entitlements = self.entitlements(controller, key_id)
@@ -255,11 +260,26 @@ class KeyRing:
         return self.verifier.verify(key, message, seal.signature)
 
     def _find_entitlements(self, key: _Key) -> Iterator[Entitlement]:
+        """Yields a key's own entitlements, and those that it inherits through restated successions."""
+        yield from self._own_entitlements(key)
+        waiting = list(self._successions.get(key, {}).values())
+        seen = set()
+        while waiting:
+            fact = waiting.pop()
+            old, domain = (fact.controller, fact.old_key_id), fact.domain
+            if fact.restated and (old, domain) not in seen:
+                seen.add((old, domain))
+                yield from (e for e in self._own_entitlements(old) if e.domain == domain)
+                waiting += (
+                    f for f in self._successions.get(old, {}).values() if f.domain == domain
+                )
+
+    def _own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
         controller, _ = key
         for domain, incarnation in sorted(self._granted.get(key, ())):
             yield Entitlement(domain, incarnation)
         for fact in self._successions.get(key, {}).values():
-            if self._derives_from_grant(controller, fact):
+            if not fact.restated and self._derives_from_grant(controller, fact):
                 yield Entitlement(fact.domain, fact.incarnation, _succession(fact).ends)
 
     def _derives_from_grant(self, controller: str, fact: facts_pb2.KeySuccession) -> bool:

@@ -14,6 +14,7 @@ import heapq
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import Write, aspect_named
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
@@ -54,6 +55,8 @@ class DroppedEvents:
         """Remembers events that a truncation drops."""
         missing = self.missing.setdefault(domain, {})
         for write in filter(None, writes):
+            if write.aspect == KEY_SUCCESSION:
+                continue  # Its writer restates it if necessary, as a new event.
             missing[_name_of(write)] = None
             if len(missing) > MAX_REMEMBERED:
                 del missing[next(iter(missing))]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, check_event, check_run
+from federation.rules.acceptance import PENDING_REASONS, check_event, check_run, restating_key
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
@@ -95,7 +95,13 @@ class Progress:
             if vouched:
                 state.note_key("")
             elif not own and (reason := self._check_signer(stream, state, run, done)):
-                return reason
+                key_id = restating_key(
+                    stream, run.seal, run.writes[done:], self.keys, self.authority
+                )
+                if not key_id:
+                    return reason
+                state.note_key(key_id)
+                end = state.applied + 1
             writes = filter(None, run.writes[done : end - before])
             for write in merges.plain(stream, writes, applied):
                 state.applied = write.sequence - 1

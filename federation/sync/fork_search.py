@@ -15,6 +15,7 @@ from federation.errors import PeerError
 from federation.events.chain import REMOVED, chain_start, extend, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
+from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.stream_index import StreamIndex
 from federation.state.state import State
 from federation.writes.receipt import beyond
@@ -214,7 +215,8 @@ def compare(
 
     A parent's version is valid. A child's version is adopted once, because it may be the only copy of events that were
     lost here. If another version follows, this controller's own events in it are appended again. A child must prove
-    with a seal who wrote its events. Raises `PeerError`.
+    with a seal who wrote its events. A replaced key may be stolen, so its seal only lets a child add events up to the
+    rotation, never replace any. Raises `PeerError`.
 
     A repair ends, whichever peer is faster. A log gives up a version only once it holds the first events of the other
     one, so that the old version cannot return from a third peer. It changes to the version of each child at most once,
@@ -226,14 +228,23 @@ def compare(
         is_common = yield from holds(state, position)
         if not is_common:
             diverged.append(position)
+    #: The child's positions that a replaced key has sealed, with that key.
+    old_keys: dict[PeerPosition, str] = {}
     if not with_parent:
-        diverged = yield from _proven(state, diverged)
+        proven = yield from _proven(state, diverged)
+        diverged = list(proven)
+        old_keys = {
+            position: key_id
+            for position, key_id in proven.items()
+            if state.keys.is_replaced(position.stream, key_id, state.authority)
+        }
     result.forgotten_incarnation = max(
         (
             each.stream.origin.incarnation
             for each in diverged
             if each.stream.origin.controller == state.controller
             and each.stream.origin.incarnation >= incarnation
+            and each not in old_keys
         ),
         default=0,
     )
@@ -256,6 +267,11 @@ def compare(
                 end = min(sequence, index.last_of(index.run_of(last + 1)))
                 versions.append((stream, last, end))
             continue
+        if position in old_keys and (
+            is_fork or _is_superseded(state, position, old_keys[position])
+        ):
+            result.there[stream] = last
+            continue
         is_own = stream.origin.controller == state.controller
         was_dropped = truncations.has_dropped(stream, chain_hash)
         # What a child holds beyond this log comes by itself if it was written here, and is fetched if not.
@@ -274,6 +290,14 @@ def compare(
     result.here = {stream: last for stream, last, _ in versions}
     result.adopted_offset = yield from _adopt(state, versions, with_parent=with_parent)
     return result
+
+
+def _is_superseded(state: State, position: PeerPosition, key_id: str) -> bool:
+    stream, last = position.stream, position.sequence
+    reason = state.keys.check_entitlement(
+        stream, stream.domain, last, last, key_id, state.authority
+    )
+    return reason == KEY_SUPERSEDED
 
 
 def _adopt(
@@ -308,12 +332,12 @@ def _adopt(
     return first_offset if isinstance(first_offset, int) else None
 
 
-def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[PeerPosition]]:
-    """Returns the positions that the streams' writers have signed.
+def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[dict[PeerPosition, str]]:
+    """Returns the positions that the streams' writers have signed, each with the ID of its key.
 
     Raises `PeerError` if the peer claims events of this controller that it did not sign.
     """
-    proven = []
+    proven = {}
     for first in range(0, len(positions), STREAMS_PER_QUERY):
         batch = positions[first : first + STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
@@ -329,9 +353,15 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[P
             matches = (seal.sequence, seal.chain_hash) == (each.sequence, each.chain_hash)
             known = state.keys.knows(writer, seal.key_id)
             if matches and known and state.keys.is_seal_valid(each.stream, seal):
-                proven.append(each)
+                proven[each] = seal.key_id
             elif writer == state.controller and state.authority.record_of(each.stream.domain):
                 # In an unknown domain, another controller may have been given this id.
+                if matches and not known:
+                    raise PeerError(
+                        f"the child holds events of {writer} under the signing key {seal.key_id[:16]!r}, which "
+                        f"{writer} does not know. If {writer} was restored to before a key rotation, restore a "
+                        "backup from after the rotation into an empty data_dir"
+                    )
                 raise PeerError(f"event {each.sequence} of {each.stream} was not sealed here")
     return proven
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
 from federation.events.causality import Context, covers, has_seen
-from federation.events.chain import Signer, key_id_of, sealed_runs
+from federation.events.chain import KeyPair, Signer, key_id_of, sealed_runs
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -241,7 +241,7 @@ class Proposal:
         """
         if self.signing_blocked:
             raise key_not_in_force(self.signing_blocked)
-        if self._changes_key:
+        if self._changes_key and not (isinstance(body, facts_pb2.KeySuccession) and body.restated):
             raise WrongState(
                 "the signing key changes with this commit, and nothing may follow in it; retry"
             )
@@ -349,6 +349,23 @@ class Proposal:
         """Drafts the change to another signing key, which is the last event of its commit, and returns the write. The
         new key signs from the next commit on, once the caller has replaced the signer.
         """
+        return self._write_succession(public_key, principal)
+
+    def restate_successions(self, successors: Sequence[KeyPair]) -> None:
+        """Drafts the key rotations that a restore has lost, oldest first. The last key signs the commit.
+
+        Nothing else may be in the commit. Raises `KeyNotInForce`.
+        """
+        principal = f"controller:{self.identity.controller}"
+        for number, key in enumerate(successors, 1):
+            remaining = len(successors) - number
+            self._write_succession(key.public_key, principal, restated=True, remaining=remaining)
+            self._signer = key
+
+    def _write_succession(
+        self, public_key: bytes, principal: str, *, restated: bool = False, remaining: int = 0
+    ) -> Write:
+        """Drafts a succession that `remaining` further ones follow."""
         origin, domain = self._origin, self.identity.domain
         own = own_stream(domain, origin, KEY_SUCCESSION)
         succession = facts_pb2.KeySuccession(
@@ -359,6 +376,7 @@ class Proposal:
             key_id=key_id_of(public_key),
             public_key=public_key,
             endorsement=self.endorse(origin.controller, domain, public_key),
+            restated=restated,
         )
         last = {
             s: stream_state.received
@@ -366,7 +384,7 @@ class Proposal:
             if s.origin == origin
         }
         last |= {stream: following - 1 for stream, following in self._next.items()}
-        last[own] = last.get(own, 0) + 1
+        last[own] = last.get(own, 0) + 1 + remaining
         for stream, sequence in sorted(last.items()):
             if self.state.authority.is_within(stream.domain, domain):
                 succession.ends.add(

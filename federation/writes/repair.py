@@ -92,7 +92,7 @@ def _reappend_one(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
             if proposal.full:
                 return number - 1
             write = state.decoder.decode(stream, sequence, raw)
-            # A key succession refers to event numbers of the truncated streams. The key must be changed again.
+            # A key succession refers to event numbers of the truncated streams. The leader restates it instead.
             if write is not None and write.aspect != KEY_SUCCESSION:
                 proposal.reappend(stream, write, common, follows_its_own=True)
     return None

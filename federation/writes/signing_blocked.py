@@ -17,8 +17,9 @@ _ADVICE = {
         "a key that is granted for it"
     ),
     KEY_SUPERSEDED: (
-        "the signing key of this replica was succeeded by another one; restore keys/ in its data_dir from a later "
-        "backup or another replica, or have its parent grant a new key (souverixctl federation grant-key)"
+        "the signing key of this replica was rotated, and it lacks the new one; restore a backup from after the "
+        "rotation into an empty data_dir, copy keys/ from another replica, or have its parent grant a new key "
+        "(souverixctl federation grant-key)"
     ),
     KEY_NOT_VALID: (
         "the signing key of this controller was granted for an earlier incarnation, which was sealed; have its parent "

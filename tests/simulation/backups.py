@@ -19,7 +19,7 @@ from functools import partial
 from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
-from federation.events.aspects import ACTUAL_STATE
+from federation.events.aspects import ACTUAL_STATE, KEY_SUCCESSION
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin
@@ -192,6 +192,10 @@ class Backups:
         for replica in controller.replicas:
             self._world.after(self._world.between(20, 400), replica.come_back)
 
+    def was_restored(self, controller: Controller) -> bool:
+        """Returns whether a backup of this controller has been restored."""
+        return controller.name in self._restores
+
     def _is_below(self, controller: Controller, other: Controller) -> bool:
         return controller is not other and other.number in (
             0,
@@ -211,7 +215,9 @@ class Backups:
             for write in run.writes:
                 assert write is not None
                 event = _event(stream.domain, write)
-                self.kept.add(event)
+                # A repair does not append a restated rotation again if the other version has one too.
+                if not (write.aspect == KEY_SUCCESSION and write.body().restated):
+                    self.kept.add(event)
                 self._origins[event] = origin
                 if write.aspect == "dropped_events":
                     self._told.append(write.body())

@@ -67,6 +67,8 @@ class Controller:
         self.parent_domain = f"d{parent}" if parent is not None else ""
         #: Its signing keys, the newest last. The log says which one is valid.
         self.signers = [signer_of(self.name)]
+        #: The committed key rotations by old key ID. Like the keys, they survive a restore.
+        self.rotations: dict[str, facts_pb2.KeySuccession] = {}
         self.log = SimulatedLog(self.name)
         #: The lowest incarnation under which it may write, as stored beside the log.
         self.incarnation = 1

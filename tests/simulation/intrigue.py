@@ -36,11 +36,11 @@ class Intrigue:
         self._world = fleet.world
         self._count = 0
 
-    def rotate(self) -> None:
-        """A controller changes its signing key."""
-        controller = self._world.chance.choice(self._fleet.controllers)
-        leader = controller.leader
-        if leader is None:
+    def rotate(self, controller: Controller | None = None) -> None:
+        """A controller, by default a random one, changes its signing key, unless a repair may be under way."""
+        controller = controller or self._world.chance.choice(self._fleet.controllers)
+        leader, backups = controller.leader, self._fleet.backups
+        if leader is None or (backups is not None and backups.was_restored(controller)):
             return
         signer = controller.next_signer()
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from federation.errors import FederationError
+from federation.events.aspects import KEY_SUCCESSION
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
 from federation.rules.bounds import KnownInvalidations
@@ -169,6 +170,7 @@ class Replica:
         self._catch_up()
         self._settle()
         self.clock = HybridClock(self.state.clock)
+        self._restate_rotations()
         self._reappend()
         self.is_leader = True
         self.world.trace(f"{self.name} is leader with token {self.token}")
@@ -241,16 +243,36 @@ class Replica:
         self.controller.incarnation = incarnation + 1
         self._begin_anew()
 
+    def _restate_rotations(self) -> None:
+        """Restates the key rotations that a restore has lost, under a later incarnation than theirs."""
+        controller = self.controller
+        key, lost = controller.signer_for(self.state), []
+        if self.proposal().signing_blocked:
+            return
+        while rotation := controller.rotations.get(key.key_id):
+            key = next(each for each in controller.signers if each.key_id == rotation.key_id)
+            lost.append(key)
+            controller.incarnation = max(controller.incarnation, rotation.incarnation + 1)
+        if lost:
+            self.world.trace(f"{self.name} restates {len(lost)} rotations")
+            proposal = self.proposal()
+            proposal.restate_successions(lost)
+            self.commit_now(proposal)
+
     def _reappend(self) -> None:
         """Appends again what only this log had, before anything else is written."""
         controller = self.controller
         while due := self.state.reappending.next(2):
-            proposal = self._proposal()
+            proposal = self.proposal()
             reappend(proposal, [controller.log.commits[offset] for offset in due])
-            built = proposal.build(self.world.events.to_bytes(8, "big"), self.name, self.token)
-            controller.log.append(self.token, built)
-            self._note_commit(built, self.state, proposal.identity.origin)
-            self.state.apply(built.commit.offset, built.commit, built.prepared)
+            self.commit_now(proposal)
+
+    def commit_now(self, proposal: Proposal) -> None:
+        """Appends and applies a proposal without a delay. No other write may be in progress."""
+        built = proposal.build(self.world.events.to_bytes(8, "big"), self.name, self.token)
+        self.controller.log.append(self.token, built)
+        self._note_commit(built, self.state, proposal.identity.origin)
+        self.state.apply(built.commit.offset, built.commit, built.prepared)
 
     # Writing.
 
@@ -273,7 +295,7 @@ class Replica:
         self._gathering = False
         if not self._waiting or self.in_flight is not None or not self.is_leader:
             return
-        proposal = self._proposal()
+        proposal = self.proposal()
         gathered: list[tuple[Answer, Any]] = []
         self._asked = []
         while self._waiting and not proposal.full:
@@ -303,7 +325,8 @@ class Replica:
         own = self.controller
         return Identity(own.name, own.domain, own.origin(self.state).incarnation)
 
-    def _proposal(self) -> Proposal:
+    def proposal(self) -> Proposal:
+        """Returns an empty proposal for the next commit."""
         controller = self.controller
         return Proposal(
             self.state,
@@ -349,6 +372,10 @@ class Replica:
     def _note_commit(self, built: Built, state: State, origin: Origin) -> None:
         fleet = self.controller.fleet
         fleet.history.note_commit(self.controller.name, built)
+        for run in built.prepared.values():
+            last = run.writes[-1]
+            if last is not None and last.aspect == KEY_SUCCESSION and last.origin == origin:
+                self.controller.rotations.setdefault(last.body().old_key_id, last.body())
         if fleet.backups is not None:
             fleet.backups.note_commit(state, origin, built)
 

@@ -32,10 +32,12 @@ CLOCK_ROUNDS = 2
 #: Share of runs without faults, so that faults do not hide other errors.
 CALM = 0.1
 
-#: Share of runs with restored backups, and the part of it in which controllers are also revoked. Signing keys are not
-#: rotated, because restoring a backup from before a rotation is a known limitation.
+#: Share of runs with restored backups, and the part of it in which controllers are also revoked.
 RESTORED = 0.25
 RESTORED_AND_REVOKED = 0.06
+
+#: The part of it in which signing keys are rotated, including the runs with revocations.
+RESTORED_AND_ROTATED = 0.15
 
 #: Share of runs in which children may send only some events.
 LIMITED = 0.25
@@ -102,6 +104,8 @@ def _play(world: World) -> Fleet:
         if fate < RESTORED_AND_REVOKED and not has_namesakes:
             for _ in range(world.between(1, 4)):
                 world.after(world.between(800, FAULTY_MS - 200), Intrigue(fleet).expel)
+        for _ in range(world.between(2, 8) if fate < RESTORED_AND_ROTATED else 0):
+            world.after(world.between(400, FAULTY_MS - 200), Intrigue(fleet).rotate)
     elif fate < RESTORED + SHORTENED:
         _plan_intrigue(world, Intrigue(fleet), expels=False)
         Retention(fleet).plan(world.between(1, 12), FAULTY_MS + 500)

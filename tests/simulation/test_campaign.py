@@ -35,7 +35,10 @@ def test_some_fleets_hold_every_invariant(scenario: str) -> None:
         pytest.param(613490, id="a command reaches a node in the domain that it has left"),
     ],
 )
-def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
+def test_a_rare_fleet_that_failed_once_holds_every_invariant(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.simulation.run.RESTORED_AND_ROTATED", 0)
     simulate(seed)
 
 
@@ -46,7 +49,10 @@ def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
         pytest.param(1194, id="a root and its region lose the same transfer"),
     ],
 )
-def test_a_rare_disaster_that_failed_once_holds_every_invariant(seed: int) -> None:
+def test_a_rare_disaster_that_failed_once_holds_every_invariant(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.simulation.disasters.play.ROTATED", 0)
     play_disaster(seed)
 
 

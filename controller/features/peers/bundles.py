@@ -315,6 +315,7 @@ class BundleMethods(Part):
             payloads,
             sboms,
             await feeds.wanted() if feeds is not None and peer.is_parent else None,
+            self.ledger.rejected_versions(peer.controller),
         )
 
     async def _choose_payloads(

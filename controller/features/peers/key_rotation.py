@@ -9,7 +9,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import partial_write
 from controller.fleet.audit.entries import write_audit
 from controller.pki.key_sharing import POLL_INTERVAL_S
-from controller.pki.key_store import NEXT_SIGNING_KEY
+from controller.pki.key_store import NEXT_SIGNING_KEY, ROTATION_INCARNATION
 from controller.pki.signing import Ed25519Signer
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
@@ -49,7 +49,10 @@ class KeyRotation(Reconciler[str]):
             # The write of a rotation whose caller gave up may be on its way. Its key is needed until it has arrived.
             await journal.submit(lambda _: None)
             old_key_id = self.replica.signer.key_id
-            await keys.share(journal, {NEXT_SIGNING_KEY: key.pem})
+            incarnation = str(self.replica.incarnation).encode()
+            await keys.share(
+                journal, {NEXT_SIGNING_KEY: key.pem, ROTATION_INCARNATION: incarnation}
+            )
             await journal.submit(partial(self._write, key=key, caller=caller))
             with partial_write("the key rotation"):
                 await keys.settle(journal)

@@ -55,6 +55,8 @@ class ExportOptions:
     sboms: SbomChoice = field(default_factory=SbomChoice)
     #: None: the recipient is not the parent, or this controller takes no feeds.
     wanted_feeds: feeds_pb2.WantedFeeds | None = None
+    #: The versions of streams that the recipient, a child, must give up.
+    rejected_versions: Sequence[bundle_pb2.RejectedVersion] = ()
 
 
 class Exporter:
@@ -214,6 +216,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         key_endorsements=endorsements_of(
             state.keys, KeyName(controller.id, controller.domain, key_id)
         ),
+        rejected_versions=options.rejected_versions,
         root_chain=state.keys.roots.successions,
         payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
         images=options.payloads.images,

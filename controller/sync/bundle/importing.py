@@ -27,13 +27,21 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle
 from controller.sync.bundle.ledger import Ledger
-from controller.sync.bundle.own_streams import OwnStreams
+from controller.sync.bundle.own_streams import (
+    OwnStreams,
+    drop_rejected_versions,
+    full_bundle_required,
+    repair_from_child,
+)
 from controller.sync.bundle.peers import BundlePeer, link_with, peer_of
+from controller.sync.log_search import search_log
 from controller.sync.stored_sboms import lacking_chunks, store_chunk
 from federation.errors import InvalidWrite
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import StreamId
 from federation.rules.root_succession import Difference
+from federation.sync.bundle_forks import ChildVersions
 from federation.sync.bundles import BundleChecker, RunStatus, SecondPass, held_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -62,7 +70,8 @@ _REFUSED = {
     RunStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONTRADICTED",
         "holds other events than this controller under the same numbers; one of the two logs was set back. Nothing "
-        "was imported; find out which one before any further exchange",
+        "was imported; export a bundle for the restored controller with --full and import it there, then carry a new "
+        "one back",
     ),
     RunStatus.FORGED: (
         "BUNDLE_SEAL_INVALID",
@@ -130,6 +139,8 @@ class Importer:
         #: After the import: the digests of the parent's packs of advisories that end in this volume.
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
+        #: The versions of streams that the exporter, a child, must give up.
+        self._rejected: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -149,12 +160,21 @@ class Importer:
             peer = self._check_manifest(manifest)
             scope = link_with(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
-            own_streams = None
+            own_streams = versions = None
             if peer.is_parent and not check_only:
                 own_streams = OwnStreams(self._replica, peer.controller)
                 await own_streams.check_positions(manifest.held)
+                # A replaced key may be stolen, and must not be able to remove its own succession.
+                if not self._replica.state.keys.has_ended(peer.controller, reader.key_id):
+                    await drop_rejected_versions(self._replica, manifest)
+            elif not check_only:
+                versions = ChildVersions(scope, self._replica.incarnation)
+                earlier = self._ledger.rejected_versions(peer.controller)
+                await search_log(self._replica, versions.begin(manifest.held, earlier))
             checker = BundleChecker(scope)
-            result = self.imported = await self._verify(reader, peer, checker, own_streams)
+            result = self.imported = await self._verify(
+                reader, peer, checker, own_streams, versions
+            )
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
@@ -235,6 +255,7 @@ class Importer:
         peer: BundlePeer,
         checker: BundleChecker,
         own_streams: OwnStreams | None,
+        versions: ChildVersions | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and compares it with the log. Applies none of its events."""
         manifest = reader.manifest
@@ -260,6 +281,12 @@ class Importer:
                 ):
                     await own_streams.take(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
+                if versions is not None:
+                    await search_log(self._replica, versions.take(run))
+                    if status is RunStatus.ROLLBACK and versions.covers(
+                        stream_from_message(run.stream)
+                    ):
+                        continue
                 if status in _REFUSED:
                     reason, message = _REFUSED[status]
                     stream = f"{run.stream.domain}/{run.stream.controller}"
@@ -272,7 +299,13 @@ class Importer:
             self.done = reader.read_bytes
         if own_streams is not None:
             await own_streams.repair()
-        for gap in islice(checker.missing.values(), MAX_MISSING):
+        if versions is not None:
+            await repair_from_child(self._replica, versions, peer.controller)
+            if versions.needs_full_bundle and manifest.volume == manifest.volumes:
+                raise full_bundle_required(peer.controller)
+            self._rejected = versions.rejected
+        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected)
+        for gap in islice(gaps, MAX_MISSING):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
                 first_sequence=gap.first_sequence,
@@ -343,7 +376,10 @@ class Importer:
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
                 await self._store_blobs(content, scope)
-                for runs in _batches(content.runs, self._awaits_key):
+                wanted = (
+                    r for r in content.runs if stream_from_message(r.stream) not in self._rejected
+                )
+                for runs in _batches(wanted, self._awaits_key):
                     limit = 1 if self._awaits_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
                     while len(in_flight) >= limit:
                         await self._settle_first(in_flight, result)
@@ -429,6 +465,7 @@ class Importer:
         """Records what the exporter and the levels above it hold."""
         state, durability = self._replica.state, self._replica.durability
         positions = held_positions(manifest.held, state)
+        positions |= {stream: each.last_sequence for stream, each in self._rejected.items()}
         own_positions = {
             s: n for s, n in positions.items() if s.origin.controller == state.controller
         }
@@ -437,7 +474,12 @@ class Importer:
         for level in manifest.acknowledged_above:
             await durability.advance(level.durable_at, held_positions(level.positions, state))
         await asyncio.to_thread(
-            self._ledger.imported, manifest, positions, self._now_ms, self._wanted_feeds
+            self._ledger.imported,
+            manifest,
+            positions,
+            self._now_ms,
+            self._wanted_feeds,
+            self._rejected.values(),
         )
 
 

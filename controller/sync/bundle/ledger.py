@@ -7,7 +7,7 @@ Losing this file does no harm: the events are exported again, and the recipient 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -52,6 +52,11 @@ class Ledger:
         peer = self._loaded().get(controller)
         return 0 if peer is None else peer.imported_incarnation
 
+    def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
+        """Returns the versions of streams in a child's newest imported bundle that it must give up."""
+        peer = self._loaded().get(controller)
+        return [] if peer is None else list(peer.rejected_versions)
+
     def held_payloads(self, controller: str) -> set[str]:
         """Returns the digests of the payloads that a peer had when it made its newest imported bundle."""
         peer = self._loaded().get(controller)
@@ -90,9 +95,10 @@ class Ledger:
         positions: Mapping[StreamId, int],
         now_ms: int,
         wanted_feeds: feeds_pb2.WantedFeeds | None = None,
+        rejected_versions: Iterable[bundle_pb2.RejectedVersion] = (),
     ) -> None:
         """Records that a peer's bundle was imported, and what the peer says it holds. An older bundle never lowers
-        these positions.
+        these positions; `rejected_versions` do.
         """
         peer = self._of(manifest.exporter)
         known = {stream_from_message(p.stream): p.sequence for p in peer.held}
@@ -107,11 +113,15 @@ class Ledger:
             peer.held_payloads[:] = manifest.held_payloads
             if wanted_feeds is not None:
                 peer.wanted_feeds.CopyFrom(wanted_feeds)
+            del peer.rejected_versions[:]
+            peer.rejected_versions.extend(rejected_versions)
             del peer.wanted_sboms[:]
             peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)
         for stream, sequence in positions.items():
             known[stream] = max(sequence, known.get(stream, 0))
+        for each in peer.rejected_versions:
+            known[stream_from_message(each.head.stream)] = each.last_sequence
         del peer.held[:]
         peer.held.extend(
             sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)

@@ -7,29 +7,34 @@ more of these streams, or another version of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NoReturn
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn
 
 import grpc
 
 from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutcomeUnknown
 from controller.replica.replica import Replica
 from controller.sync.log_search import search_log
+from federation.errors import PeerError
 from federation.events.chain import REMOVED, extend, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
+from federation.sync.bundle_forks import ChildVersions, rejected_by_parent
 from federation.sync.fork_search import (
+    ForkResult,
     PeerPosition,
     chain_hash_at,
     holds,
     last_in_common,
     peer_position,
 )
-from federation.writes.repair import truncate
-from souverix.internal.v1 import event_pb2, sync_pb2
+from federation.writes.repair import adopt, truncate
+from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
 
 
 class OwnStreams:
-    """This controller's own streams in one file. Its runs must be given in order."""
+    """This controller's own streams in one file of its parent. Its runs must be given in order."""
 
     def __init__(self, replica: Replica, peer: str) -> None:
         self._replica = replica
@@ -51,10 +56,7 @@ class OwnStreams:
                 if not await search_log(self._replica, holds(self._replica.state, remote)):
                     forgotten = max(forgotten, stream.origin.incarnation)
         if forgotten:
-            try:
-                await self._replica.handle_log_rollback(forgotten, self._peer)
-            except JournalClosed:
-                _refuse("Its exporter holds more of what this controller wrote than the log does")
+            await _start_incarnation(self._replica, forgotten, self._peer)
 
     def covers(self, run: event_pb2.Run) -> bool:
         """Returns whether a run belongs to an own stream."""
@@ -92,19 +94,80 @@ class OwnStreams:
             if last < min(self._heads[stream][0], state.received(stream)):
                 truncated[stream] = last
         if truncated:
-            try:
-                await self._replica.journal().submit(
-                    lambda proposal: truncate(proposal, truncated, self._peer)
-                )
-            except (JournalClosed, WriteOutcomeUnknown):
-                _refuse("It holds another version of what this controller wrote, which stands")
+            await _truncate(self._replica, truncated, self._peer)
         if self._unknown:
-            raise ServiceError(
-                grpc.StatusCode.FAILED_PRECONDITION,
-                "BUNDLE_CHAIN_CONTRADICTED",
-                f"the bundle of {self._peer} holds another version of what this controller wrote, and not from where "
-                "the two part. Nothing was imported; have it made again with --full",
-            )
+            raise full_bundle_required(self._peer)
+
+
+async def repair_from_child(replica: Replica, versions: ChildVersions, child: str) -> None:
+    """Acts on the comparison with a child's volume.
+
+    Raises `ServiceError` if the child's events cannot be verified, or if the file must be imported again.
+    """
+    search = versions.compare()
+    reply: Any = None
+    try:
+        while True:
+            request = search.send(reply)
+            if isinstance(request, int):
+                [reply] = await replica.read_commits(request, 1)
+            else:
+                reply = (
+                    await replica.journal().submit(partial(adopt, run=request, peer=child))
+                ).value
+    except StopIteration as done:
+        result: ForkResult = done.value
+    except PeerError as error:
+        raise _contradicted(f"the bundle of {child} was not imported: {error}") from error
+    if result.forgotten_incarnation:
+        await _start_incarnation(replica, result.forgotten_incarnation, child)
+    if result.here:
+        await _truncate(replica, result.here, child, result.adopted_offset)
+
+
+async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
+    """Truncates the streams whose version the parent has rejected.
+
+    Raises `ServiceError` if there are any: the file must then be imported again.
+    """
+    parent = manifest.exporter
+    try:
+        streams = await search_log(
+            replica, rejected_by_parent(replica.state, manifest.rejected_versions)
+        )
+    except PeerError as error:
+        raise _contradicted(f"the bundle of {parent} was not imported: {error}") from error
+    if streams:
+        await _truncate(replica, streams, parent)
+
+
+def full_bundle_required(peer: str) -> ServiceError:
+    """Returns the error for a bundle that begins after the point where two versions of a stream diverge."""
+    return _contradicted(
+        f"{peer} holds another version of what this controller wrote, and its bundle does not show where the two "
+        "diverge. Nothing was imported; export it again with --full"
+    )
+
+
+def _contradicted(message: str) -> ServiceError:
+    return ServiceError(grpc.StatusCode.FAILED_PRECONDITION, "BUNDLE_CHAIN_CONTRADICTED", message)
+
+
+async def _start_incarnation(replica: Replica, forgotten: int, peer: str) -> NoReturn:
+    try:
+        await replica.handle_log_rollback(forgotten, peer)
+    except JournalClosed:
+        _refuse("Its exporter holds more of what this controller wrote than the log does")
+
+
+async def _truncate(
+    replica: Replica, streams: dict[StreamId, int], peer: str, adopted_offset: int | None = None
+) -> NoReturn:
+    journal = replica.journal()
+    # The commit restarts this replica, which closes the journal.
+    with suppress(JournalClosed, WriteOutcomeUnknown):
+        await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
+    _refuse("It holds another version of some events, which replaces the one here")
 
 
 def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
@@ -121,6 +184,6 @@ def _refuse(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         "LOG_SET_BACK",
-        f"{reason}: the log had been set back to an earlier copy. That is put right now, which takes some seconds; "
+        f"{reason}: a log had been set back to an earlier copy. That is put right now, which takes some seconds; "
         "import the bundle again then",
     )

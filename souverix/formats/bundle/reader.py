@@ -64,11 +64,11 @@ class _Progress:
 
 
 class BundleReader:
-    """An open bundle. `manifest` is verified. Raises `BundleRefused`, `OSError`."""
+    """An open bundle. `manifest` is verified with the key `key_id`. Raises `BundleRefused`, `OSError`."""
 
     def __init__(self, file: BinaryIO, keys: ExporterKeys) -> None:
         self._file = file
-        self.manifest = _signed_manifest(_read_head(file), keys)
+        self.manifest, self.key_id = _signed_manifest(_read_head(file), keys)
         _check_manifest(self.manifest)
         self._segments_at = file.tell()
         self._is_checked = False
@@ -238,7 +238,7 @@ def _parse_manifest(raw: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.M
         raise BundleRefused(Reason.MALFORMED, "the manifest cannot be parsed") from error
 
 
-def _signed_manifest(raw: bytes, keys: ExporterKeys) -> bundle_pb2.Manifest:
+def _signed_manifest(raw: bytes, keys: ExporterKeys) -> tuple[bundle_pb2.Manifest, str]:
     signed, manifest = _parse_manifest(raw)
     is_valid = keys.verify_signature(
         manifest.exporter, signed.key_id, signed_form(signed.manifest), signed.signature
@@ -252,7 +252,7 @@ def _signed_manifest(raw: bytes, keys: ExporterKeys) -> bundle_pb2.Manifest:
         raise BundleRefused(
             Reason.SIGNATURE_INVALID, f"{manifest.exporter} did not sign this manifest"
         )
-    return manifest
+    return manifest, signed.key_id
 
 
 def _check_manifest(manifest: bundle_pb2.Manifest) -> None:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from functools import partial
+from typing import Any
 
+from federation.sync.bundle_forks import ChildVersions, rejected_by_parent
 from federation.sync.bundles import BundleChecker, RunStatus, Selection, held_positions, positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
+from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
+from tests.federation_fixture import read_on
 from tests.simulation.replica import Replica
 from tests.simulation.world import InvariantViolated
 
@@ -16,7 +21,51 @@ from tests.simulation.world import InvariantViolated
 FULL = 0.05
 
 
-def carry(exporter: Replica, importer: Replica) -> None:
+def exchange(parent: Replica, child: Replica) -> None:
+    """Carries a bundle in each direction, or takes the next step of a repair. Raises `InvariantViolated`."""
+    if not _repair(parent, child):
+        _carry(parent, child)
+        _carry(child, parent)
+
+
+def _repair(parent: Replica, child: Replica) -> bool:
+    """Compares a full bundle of the child with the parent's log. Returns whether the import must be repeated."""
+    if not parent.controller.fleet.history.figures.restores:
+        return False
+    if parent.is_busy or child.is_busy:
+        return True
+    versions, peer = (
+        ChildVersions(_scope(parent, child), parent.identity.incarnation),
+        child.controller.name,
+    )
+    _search(parent, versions.begin(positions(child.state, _scope(child, parent).may_bring), ()))
+    for run in _export(child, parent, is_full=True):
+        _search(parent, versions.take(run))
+    search = versions.compare()
+    result = _search(parent, search)
+    while isinstance(result, event_pb2.Run):
+        proposal = parent.proposal()
+        offset = adopt(proposal, result, peer)
+        parent.commit_now(proposal)
+        result = _search(parent, search, offset)
+    if result.forgotten_incarnation:
+        parent.forgot(result.forgotten_incarnation)
+    elif result.here:
+        parent.submit(
+            lambda p: truncate(p, result.here, peer, result.adopted_offset), lambda *_: None
+        )
+    elif streams := _search(child, rejected_by_parent(child.state, versions.rejected.values())):
+        child.submit(lambda p: truncate(p, streams, parent.controller.name), lambda *_: None)
+    else:
+        return False
+    return True
+
+
+def _search(at: Replica, search: Generator[Any, Any, Any], reply: int | None = None) -> Any:
+    return read_on(search, lambda offset: at.commits(offset, 1)[0], reply)
+
+
+def _carry(exporter: Replica, importer: Replica) -> None:
     """Exports a bundle and starts its import, which a crash may interrupt. Raises `InvariantViolated`."""
     sender, state = exporter.controller, importer.state
     scope, key_id = _scope(importer, exporter), sender.signer_for(exporter.state).key_id
@@ -24,7 +73,7 @@ def carry(exporter: Replica, importer: Replica) -> None:
     if is_known and state.keys.is_revoked(sender.name, sender.domain, key_id, state.authority):
         return
     checker = BundleChecker(scope)
-    for run in _export(exporter, importer):
+    for run in _export(exporter, importer, is_full=exporter.world.happens(FULL)):
         status = checker.classify(run)
         if status is RunStatus.NEW:
             importer.submit(partial(receive_on_link, scope=scope, run=run), lambda *_: None)
@@ -35,8 +84,7 @@ def carry(exporter: Replica, importer: Replica) -> None:
     sender.fleet.history.figures.bundles += bool(checker.new_events)
 
 
-def _export(exporter: Replica, importer: Replica) -> list[event_pb2.Run]:
-    is_full = exporter.world.happens(FULL)
+def _export(exporter: Replica, importer: Replica, *, is_full: bool) -> list[event_pb2.Run]:
     held = [] if is_full else positions(importer.state, _scope(importer, exporter).may_bring)
     selection = Selection(
         exporter.state, _scope(exporter, importer).is_sent, held_positions(held, exporter.state)

@@ -10,7 +10,7 @@ from controller.pki.membership_cipher import MembershipCipher
 from federation.state.state import Applied, State
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
-from tests.simulation.disasters.bundles import carry
+from tests.simulation.disasters.bundles import exchange
 from tests.simulation.fleet import TICK_MS, Controller, Fleet
 from tests.simulation.replica import Replica
 from tests.simulation.run import REST_ROUNDS
@@ -125,8 +125,7 @@ class DisasterFleet(Fleet):
         for child in self.controllers[1:] if self.is_air_gapped else ():
             below, above = child.leader, self._parent(child).leader
             if below and above and not (below.paused or above.paused) and self._is_usable(child):
-                carry(above, below)
-                carry(below, above)
+                exchange(above, below)
 
     def settle(self) -> None:
         """Runs until everything that can be exchanged has been exchanged. Raises `InvariantViolated`."""

@@ -25,8 +25,11 @@ PERIOD_MS = 600
 #: Share of zones that join after the backup.
 LATE = 0.3
 
-#: Share of restores that the controller only learns of from a peer, like a disk rollback. They need a network.
+#: Share of restores that the controller only learns of from a peer, like a disk rollback.
 ROLLED_BACK = 0.3
+
+#: Share of membership changes that come with a rotation of the victim's signing key.
+ROTATED = 0.25
 
 #: Share of regions whose root is restored at the same time.
 WITH_ROOT = 0.25
@@ -66,8 +69,7 @@ class _Story:
         night = self._back_up()
         self._play_disaster(*night)
         if world.happens(TWICE):
-            # Restoring the same backup again reuses an incarnation, which only a session can repair.
-            is_fresh = fleet.is_air_gapped or world.happens(0.5)
+            is_fresh = not self._can_repair_forks(night[0]) or world.happens(0.5)
             self._play_disaster(*(self._back_up() if is_fresh else night))
         # The general invariants expect sessions.
         fleet.is_air_gapped = False
@@ -107,6 +109,10 @@ class _Story:
         self._checks.check_recovered()
         self._checks.restored_incarnation = None
 
+    def _can_repair_forks(self, backups: dict[Controller, Backup]) -> bool:
+        """The repair from a parent's bundle is not part of the core, so only the root's is simulated."""
+        return not self._fleet.is_air_gapped or set(backups) == {self._fleet.root}
+
     def _back_up(self) -> tuple[dict[Controller, Backup], dict[StreamId, Position]]:
         """Returns the backups of the controllers that will be restored, and the victim's stream positions."""
         fleet = self._fleet
@@ -121,6 +127,8 @@ class _Story:
         for _ in range(world.between(1, 3)):
             if world.happens(0.3):
                 fleet.disconnect(world.chance.choice(fleet.peers))
+            if ROTATED and world.happens(ROTATED):
+                self._work(partial(Intrigue(fleet).rotate, fleet.victim))
             self._work(administrator.withdraw_trust)
             if world.happens(0.8):
                 self._settle()
@@ -129,7 +137,7 @@ class _Story:
         fleet = self._fleet
         for peer in fleet.peers:
             fleet.disconnect(peer)
-        is_announced = fleet.is_air_gapped or not self._world.happens(ROLLED_BACK)
+        is_announced = not self._can_repair_forks(backups) or not self._world.happens(ROLLED_BACK)
         fleet.healed = False
         for controller, (log, incarnation) in backups.items():
             self._backups.restore(controller, Backup(log, incarnation + is_announced))

@@ -11,14 +11,22 @@ from federation.errors import KeyNotInForce, WrongState
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
 from federation.events.chain import chain_start, extend, seal
+from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Identity, Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
+from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.federation_fixture import (
+    ROOT,
+    MemoryController,
+    controller_below,
+    read_on,
+    root_controller,
+)
 from tests.federation_store import contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
@@ -242,7 +250,7 @@ def test_a_controller_with_a_key_that_was_succeeded_writes_nothing(
     old = region.signer
     region.rotate_key()
     region.signer = old
-    with pytest.raises(KeyNotInForce, match="succeeded"):
+    with pytest.raises(KeyNotInForce, match="was rotated"):
         region.write_policy("region-a", "v1")
 
 
@@ -263,3 +271,56 @@ def test_after_a_rewind_the_newest_key_seals_the_next_incarnation_and_the_old_on
     result = partial(keys.check_entitlement, stream, "region-a", 1, 1, table=table)
     assert result(key_id=region.signer.key_id) == ""
     assert result(key_id=old.key_id) == KEY_SUPERSEDED
+
+
+def restated(controller: MemoryController, successor: Ed25519Signer) -> event_pb2.Run:
+    """Returns the first run of a restored copy of a controller that continues with `successor`."""
+    identity = Identity(controller.name, controller.identity.domain, 2)
+    proposal = Proposal(controller.state, identity, HybridClock(), controller.signer, 1)
+    proposal.restate_successions([successor])
+    [run] = proposal.build(b"id", "r1", 1).commit.runs
+    return run
+
+
+@pytest.mark.parametrize("is_thief_first", [True, False])
+def test_a_replaced_key_cannot_restate_a_rotation_to_another_key(
+    root: MemoryController, region: MemoryController, is_thief_first: bool
+) -> None:
+    thief = Ed25519Signer.generate()
+    run = restated(region, thief)
+    if is_thief_first:
+        receipt(root, run)
+        assert root.state.keys.knows(region.name, thief.key_id)
+
+    region.submit(lambda p: p.succeed(Ed25519Signer.generate().public_key, principal="x"))
+    root.receive_from(region)
+    receipt(root, run)
+
+    assert not root.state.keys.knows(region.name, thief.key_id)
+
+
+def test_a_restated_rotation_needs_the_seal_of_its_new_key(
+    root: MemoryController, region: MemoryController
+) -> None:
+    successor = Ed25519Signer.generate()
+    run = restated(region, successor)
+    run.seal.signature = region.signer.sign(b"anything")
+    receipt(root, run)
+    assert not root.state.keys.knows(region.name, successor.key_id)
+
+
+def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
+    root: MemoryController, region: MemoryController
+) -> None:
+    run = forged(root, root.signer, "forged")
+    root.submit(lambda p: p.succeed(Ed25519Signer.generate().public_key, principal="x"))
+    stream, common = stream_from_message(run.stream), run.first_sequence - 1
+    claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+
+    search = compare(root.state, 1, region.name, [claimed], with_parent=False)
+    read_on(search, root.read)
+    read_on(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
+    fork = sync_pb2.StreamPosition(sequence=common)
+    result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
+
+    assert (result.forgotten_incarnation, result.here, result.there) == (0, {}, {stream: common})

@@ -75,7 +75,10 @@ async def test_a_replica_that_was_down_gets_all_that_it_missed(replicas: list[Co
     await absent.start()
 
     assert (await rotate(absent)).old_key_id == replies[-1].key_id
-    assert dict(KeyStore(absent.directory).shared.entries) == {"kept": b"1"}
+    assert dict(KeyStore(absent.directory).shared.entries) == {
+        "kept": b"1",
+        "rotation-incarnation": b"1",
+    }
 
 
 async def test_a_standby_stores_new_keys_within_seconds(replicas: list[Controller]) -> None:

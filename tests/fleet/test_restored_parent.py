@@ -1,0 +1,206 @@
+"""Children refill a parent that has lost a key rotation, was rolled back, or was restored twice."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.fleet.fleet import ADMIN, JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import (
+    assert_log_verifies,
+    create_policy,
+    policies,
+    restore_snapshot,
+    stream_heads,
+    take_snapshot,
+)
+
+ADVICE = "a backup from after the rotation"
+
+
+def rotate(controller: Controller) -> None:
+    controller.ctl("federation rotate-key")
+
+
+def restore_with_keys(fleet: Fleet, controller: Controller, backup: Path) -> None:
+    controller.stop()
+    keys = shutil.move(controller.data_dir / "keys", fleet.directory / "kept-keys")
+    shutil.rmtree(controller.data_dir)
+    controller.data_dir.mkdir(mode=0o700)
+    shutil.move(keys, controller.data_dir / "keys")
+    key_file = fleet.offline_dir / "backup-key.txt"
+    controller.run("restore", backup, "--config", controller.settings_file, "--key-file", key_file)
+    controller.start()
+
+
+def carry(fleet: Fleet, exporter: Controller, importer: Controller) -> None:
+    """Imports a bundle like an operator who follows the advice in the error messages."""
+    bundle = exporter.export_bundle(importer)
+    for _ in range(4):
+        error = importer.ctl("bundle import", *bundle, code=None).err
+        if "LOG_SET_BACK" in error:
+            fleet.advance(seconds=JOIN_TIME_S)
+        elif "--full" in error:
+            bundle = exporter.export_bundle(importer, "--full")
+        else:
+            break
+    importer.ctl("bundle import", *bundle)
+
+
+def exchange(fleet: Fleet, parent: Controller, *children: Controller) -> None:
+    for child in children:
+        carry(fleet, child, parent)
+    for child in children:
+        carry(fleet, parent, child)
+
+
+def assert_converged(parent: Controller, peers: list[Controller], *expected: str) -> None:
+    heads = stream_heads(parent, parent.name, audit=False)
+    for each in (parent, *peers):
+        each.admin = ADMIN  # The administrator of an air-gapped zone may not read its parent.
+        assert policies(each, parent.name).keys() == set(expected)
+        assert stream_heads(each, parent.name, audit=False) == heads
+        assert_log_verifies(each)
+
+
+@pytest.mark.parametrize("level", ["root", "region"])
+def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_rotations(
+    fleet: Fleet, level: str
+) -> None:
+    parent = fleet.root if level == "root" else fleet.add_controller("region", level="regional")
+    zones = [fleet.add_controller(f"knows-{count}", parent) for count in range(3)]
+    backup = parent.back_up()
+    if level == "region":
+        fleet.partition(parent)
+    for zone in zones[:2]:
+        zone.stop()
+        rotate(parent)
+        fleet.advance(seconds=JOIN_TIME_S)
+    create_policy(parent, f"{parent.name}/lost")
+    fleet.advance(seconds=JOIN_TIME_S)
+    zones[2].stop()
+
+    restore_with_keys(fleet, parent, backup)
+    create_policy(parent, f"{parent.name}/new")
+    for zone in zones:
+        zone.start()
+        fleet.advance(seconds=JOIN_TIME_S)
+        assert "new" in policies(zone, parent.name)
+    rotate(parent)
+    if level == "region":
+        fleet.heal(parent)
+    create_policy(parent, f"{parent.name}/last")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert_converged(parent, [*zones, fleet.root], "lost", "new", "last")
+
+
+@pytest.mark.parametrize("is_delivered", [True, False])
+def test_bundles_refill_a_root_that_has_lost_a_rotation(fleet: Fleet, is_delivered: bool) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    backup = root.back_up()
+    rotate(root)
+    create_policy(root, "global/lost")
+    if is_delivered:
+        root.send_bundle(island)
+
+    restore_with_keys(fleet, root, backup)
+    create_policy(root, "global/new")
+    root.send_bundle(island)
+    exchange(fleet, root, island)
+
+    assert_converged(root, [island], "new", *["lost"] * is_delivered)
+
+
+@pytest.mark.parametrize("has_used_key", [True, False])
+def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(
+    fleet: Fleet, has_used_key: bool
+) -> None:
+    root = fleet.root
+    informed, uninformed = fleet.add_controller("informed"), fleet.add_controller("uninformed")
+    early = root.back_up()
+    uninformed.stop()
+    rotate(root)
+    late = root.back_up()
+    if has_used_key:
+        create_policy(root, "global/lost")
+    fleet.advance(seconds=JOIN_TIME_S)
+    informed.stop()
+
+    root.restore(early)
+    create_policy(root, "global/old-key")
+    for zone in (uninformed, informed):
+        zone.start()
+        fleet.advance(seconds=JOIN_TIME_S)
+    assert ADVICE in (
+        root.log if has_used_key else root.ctl("create policy global/p --yes", code=4).err
+    )
+    assert "old-key" not in policies(informed, "global")
+
+    root.restore(late)
+    create_policy(root, "global/new")
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+    assert_converged(root, [informed, uninformed], "new", *["lost"] * has_used_key)
+
+
+def test_bundles_ask_for_a_later_backup_and_recover_from_it(fleet: Fleet) -> None:
+    root = fleet.root
+    informed, uninformed = (
+        fleet.add_air_gapped_controller("informed"),
+        fleet.add_air_gapped_controller("uninformed"),
+    )
+    early = root.back_up()
+    rotate(root)
+    late = root.back_up()
+    create_policy(root, "global/lost")
+    root.send_bundle(informed)
+
+    root.restore(early)
+    create_policy(root, "global/old-key")
+    root.send_bundle(uninformed)
+    assert ADVICE in informed.send_bundle(root, "--full", code=4).err
+
+    root.restore(late)
+    create_policy(root, "global/new")
+    for _ in range(2):
+        exchange(fleet, root, uninformed, informed)
+
+    assert_converged(root, [informed, uninformed], "lost", "new")
+
+
+@pytest.mark.parametrize("disaster", ["rollback", "second-restore"])
+@pytest.mark.parametrize("depth", [1, 2])
+def test_bundles_merge_the_two_histories_of_a_root(fleet: Fleet, disaster: str, depth: int) -> None:
+    root = fleet.root
+    parent = root if depth == 1 else fleet.add_controller("region", level="regional")
+    first = fleet.add_air_gapped_controller("first")
+    second = fleet.add_air_gapped_controller("second", parent)
+    saved = take_snapshot(root) if disaster == "rollback" else root.back_up()
+
+    def set_back() -> None:
+        if disaster == "rollback":
+            restore_snapshot(root, saved)
+        else:
+            root.restore(saved)
+
+    parent.stop()
+    set_back()
+    create_policy(root, "global/lost")
+    root.send_bundle(first)
+    set_back()
+    if depth == 2:
+        parent.start()
+    create_policy(root, "global/new")
+    fleet.advance(seconds=JOIN_TIME_S)
+    parent.send_bundle(second)
+
+    exchange(fleet, root, first)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    exchange(fleet, parent, second)
+    exchange(fleet, root, first)
+
+    assert root.attention("RECOVERY_MODE")
+    assert_converged(root, [first, second], "lost", "new")
