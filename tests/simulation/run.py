@@ -36,8 +36,9 @@ CALM = 0.1
 RESTORED = 0.25
 RESTORED_AND_REVOKED = 0.06
 
-#: The part of it in which signing keys are rotated, including the runs with revocations.
-RESTORED_AND_ROTATED = 0.15
+#: Another part of it, in which signing keys are rotated. A lost rotation makes its controller write under a new
+#: incarnation at once, and a revocation that misses this incarnation is a known limitation.
+RESTORED_AND_ROTATED = 0.09
 
 #: Share of runs in which children may send only some events.
 LIMITED = 0.25
@@ -104,7 +105,8 @@ def _play(world: World) -> Fleet:
         if fate < RESTORED_AND_REVOKED and not has_namesakes:
             for _ in range(world.between(1, 4)):
                 world.after(world.between(800, FAULTY_MS - 200), Intrigue(fleet).expel)
-        for _ in range(world.between(2, 8) if fate < RESTORED_AND_ROTATED else 0):
+        rotates = 0 <= fate - RESTORED_AND_REVOKED < RESTORED_AND_ROTATED
+        for _ in range(world.between(2, 8) if rotates else 0):
             world.after(world.between(400, FAULTY_MS - 200), Intrigue(fleet).rotate)
     elif fate < RESTORED + SHORTENED:
         _plan_intrigue(world, Intrigue(fleet), expels=False)

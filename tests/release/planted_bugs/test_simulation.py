@@ -16,6 +16,14 @@ SEEDS_A_BUG = 1000
 #: Where the search for a bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
 FIRST_SEEDS = {
+    "never-judged-again": 1,
+    "source-writes-on": 1,
+    "end-not-awaited": 17,
+    "former-parent-writes-on": 3,
+    "late-declarations-stay": 3,
+    "retired-return": 3,
+    "epochs-across-chains": 1,
+    "clash-ends-link": 1,
     "deletions-hide-changes": 82,
     "terms-unranked": 77,
     "master-always-wins": 15,
@@ -23,7 +31,7 @@ FIRST_SEEDS = {
     "only-master-lifted": 106,
     "passed-on-forgotten": 218,
     "no-way-is-doubt": 51,
-    "versions-refused": 72,
+    "versions-refused": 118,
     "parents-uncompared": 31,
     "nodes-fall-to-winner": 63,
     "places-given-twice": 1,
@@ -56,12 +64,12 @@ FIRST_SEEDS = {
     "detours-open": 17,
     "refused-takes-place": 14,
     "not-reappended": 2,
-    "old-versions-return": 13,
+    "old-versions-return": 106,
     "attempts-stay-behind": 71,
     "recovery-mode-skipped": 1,
     "recovery-ends-alone": 1,
-    "late-zones-not-retired": 2,
-    "parent-never-answers": 2,
+    "late-zones-not-retired": 14,
+    "parent-never-answers": 10,
 }
 
 #: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
