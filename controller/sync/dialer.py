@@ -164,8 +164,10 @@ class Dialer:
         try:
             while True:
                 renewed = asyncio.create_task(self._renewed.wait())
-                await asyncio.wait({current.task, renewed}, return_when=asyncio.FIRST_COMPLETED)
-                renewed.cancel()
+                try:
+                    await asyncio.wait({current.task, renewed}, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    renewed.cancel()
                 if current.task.done():
                     return current.task.result()
                 current = await self._switch_certificate(current, journal, strategy)
