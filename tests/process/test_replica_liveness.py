@@ -111,6 +111,8 @@ def test_external_etcd_with_a_user_limited_to_the_prefix(
         tmp_path / "federation",
         [DomainPlan(ROOT, replicas=2)],
         setup=Setup.OFFLINE_CA,
+        # A replica that stops during an etcd election cannot revoke its lease, which must then expire.
+        lease_ttl_s=STEADY_LEASE_TTL_S,
         etcd_addresses={ROOT: [member.endpoint for member in members]},
     ) as federation:
         federation.configure(ROOT, f'[log.access]\nuser = "souverix"\npassword_file = "{password}"')
