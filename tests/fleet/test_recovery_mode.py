@@ -536,3 +536,14 @@ def test_a_root_that_knows_no_children_replaces_the_key_that_a_forgotten_one_hol
 
     assert not is_recovering(root)
     assert domain_key(root) not in keys_of(forgotten)
+
+
+def test_the_signing_key_is_rotated_only_after_recovery(fleet: Fleet) -> None:
+    root = fleet.root
+    fleet.add_controller("zone")
+    root.restore(root.back_up())
+
+    assert "recovery mode" in root.ctl("federation rotate-key", code=REJECTED).err
+
+    root.confirm_membership()
+    root.ctl("federation rotate-key")

@@ -88,6 +88,7 @@ def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_rotations(
         zone.start()
         fleet.advance(seconds=JOIN_TIME_S)
         assert "new" in policies(zone, parent.name)
+    parent.confirm_membership()
     rotate(parent)
     if level == "region":
         fleet.heal(parent)

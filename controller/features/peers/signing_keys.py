@@ -13,6 +13,7 @@ from controller.auth.scope import NOT_KNOWN, root_of
 from controller.eventlog.errors import LogError
 from controller.features.peers.key_rotation import KeyRotation
 from controller.fleet.facts import Facts
+from controller.fleet.recovery import require_not_recovering
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
 from controller.pki.signing import Ed25519Signer, check_public_key
@@ -51,7 +52,7 @@ class SigningKeyService(Part):
     ) -> signing_key_pb2.RotateSigningKeyResponse:
         """Replaces this controller's signing key by the next one. Creates the next key if none is prepared.
 
-        Raises `WrongState` if signing is blocked, or if the file of the next key is unusable.
+        Raises `WrongState` if signing is blocked, or if the file of the next key is unusable, and `InRecoveryMode`.
         """
         replica, keys = self._replica, self._replica.signer
         replica.journal()  # A standby refuses.
@@ -63,6 +64,8 @@ class SigningKeyService(Part):
                 "another; its parent grants it one (souverixctl federation grant-key)",
                 why=replica.signing_blocked,
             )
+        # Peers may still return another version of this log, which could not be merged once its key is replaced.
+        require_not_recovering(self._state, replica.identity, "rotate its signing key")
         try:
             await asyncio.to_thread(keys.reload)
             offered = keys.offered(self._state, me)
