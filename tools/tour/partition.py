@@ -187,7 +187,8 @@ async def _check_stale(stage: Stage) -> None:
 async def show_debt(stage: Stage) -> dict[str, int]:
     """Shows each side's view of the link. Returns, for each side, how many events of the zone's domain it lacks.
 
-    One side's count of the events that the other lacks must match the real number.
+    A side's sync debt must cover all events that the other lacks. It is higher if the partition has dropped an
+    acknowledgement.
     """
     debts, _ = await stage.until("both sides know the debt", lambda: _debts(stage))
     rows = [
@@ -229,7 +230,7 @@ async def _debts(stage: Stage) -> Seen[list[_Debt]]:
     ):
         view = (await peers_of(client))[plans(peer).controller]
         debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
-    agree = all(backlog_of(d.view.lag) == d.lacking for d in debts)
+    agree = all(backlog_of(d.view.lag) >= d.lacking for d in debts)
     seen = "; ".join(
         f"{d.at}: {d.peer} {_debt(d.view)} behind, it lacks {d.lacking}" for d in debts
     )
