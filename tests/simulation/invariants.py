@@ -220,10 +220,18 @@ def _check_convergence(fleet: Fleet, states: dict[str, State]) -> None:
         ):
             _fail("I1", f"{name} takes {state.confirmations.waiting} for unseen by their masters")
     views = {name: _view(state) for name, state in states.items()}
+    # Events that depend on a voided transfer wait everywhere except at their writer. In a retired domain they wait
+    # forever, because nobody can repeat the transfer.
+    frozen = {
+        stream.domain
+        for state in states.values()
+        for stream, held in state.streams.items()
+        if held.waiting_reason == "TERM_UNKNOWN" and stream.domain in state.authority.retired
+    }
     for child in fleet.children:
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
-        for domain in sorted(shared_domains(fleet, child)):
+        for domain in sorted(shared_domains(fleet, child) - frozen):
             below = views[child.name].get(domain, {})
             above = views[parent.name].get(domain, {})
             if below != above:

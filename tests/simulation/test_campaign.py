@@ -56,6 +56,10 @@ def test_a_rare_disaster_that_failed_once_holds_every_invariant(
     play_disaster(seed)
 
 
+def test_a_voided_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
+    play_disaster(900004)
+
+
 def test_an_attempt_ends_although_a_wrong_clock_has_dated_its_link(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
