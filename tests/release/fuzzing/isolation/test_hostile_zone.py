@@ -220,6 +220,7 @@ class HostileZone(RuleBasedStateMachine):
                 for value in (each for each in conflict.values if not each.winner):
                     fields = {"controller": value.controller, "sequence": value.sequence}
                     self._try(who, at, "RestoreConflictValue", name=conflict.name, **fields)
+                self._try(who, at, "MergeConflict", name=conflict.name)
 
     @rule(
         who=writers,
@@ -372,7 +373,8 @@ class HostileZone(RuleBasedStateMachine):
         # The zone's log has the policies of the domains above it, and its admin may save the log.
         assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", told
         assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{told}: {answer.refusal}"
-        if method == "RestoreConflictValue" and who == "admin" and not answer.refusal:
+        resolves_conflict = method in ("RestoreConflictValue", "MergeConflict")
+        if resolves_conflict and who == "admin" and not answer.refusal:
             self._highest["operator"] = Role.DOMAIN_ADMIN  # An admin may give this role.
         for reply in answer.replies:
             self._learn(reply)
