@@ -17,5 +17,6 @@ def test_a_single_replica_is_up_and_tolerates_no_failure(fleet: Fleet) -> None:
 
     assert 'href="/replicas"' in console_page(fleet, "/").text
     page = console_page(fleet, "/replicas").text
-    assert summary in page
+    assert "Fault tolerance 0" in page
+    assert "unreachable" not in page.partition("<h1>")[2]
     assert re.search(r"r1 \(leader\).*>up<", page)

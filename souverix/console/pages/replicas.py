@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from souverix.client import AsyncClient
 from souverix.console.pages.domains import site_of
 from souverix.console.view import View
-from souverix.formatting import format_availability
+from souverix.formatting import format_fault_tolerance
 from souverix.v1 import replica_pb2
 
 
@@ -19,5 +19,6 @@ async def show_replicas(
     site, reply = await asyncio.gather(
         site_of(client), client.call(replica_pb2.ListReplicasRequest())
     )
-    values = {"reply": reply, "summary": format_availability(reply)}
+    tolerance = reply.fault_tolerance if reply.HasField("fault_tolerance") else None
+    values = {"reply": reply, "tolerance": format_fault_tolerance(tolerance)}
     return View("replicas", "Replicas", values, (site.home_domain,))
