@@ -109,9 +109,7 @@ class Write(NamedTuple, Generic[B]):
         body: Any = getattr(_parse(self.raw), self.aspect)
         known_as = hash(self.raw)
         if known_as not in _valid_events and not remove_invalid(body):
-            if len(_valid_events) >= VALID_EVENTS_KEPT:
-                _valid_events.clear()
-            _valid_events.add(known_as)
+            _remember_valid(known_as)
         return body  # type: ignore[no-any-return]
 
     def unchecked_body(self) -> B:
@@ -128,6 +126,12 @@ class Write(NamedTuple, Generic[B]):
 #: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than
 #: parsing. The hash has 64 bits and a key that only this process knows.
 _valid_events: Final[set[int]] = set()
+
+
+def _remember_valid(event_hash: int) -> None:
+    if len(_valid_events) >= VALID_EVENTS_KEPT:
+        _valid_events.clear()
+    _valid_events.add(event_hash)
 
 
 _parse = event_pb2.Event.FromString
@@ -349,8 +353,10 @@ def with_context(raw: bytes, origin: Origin, context: Context, resolves: Context
 
 def with_audit_stamp(write: Write, audit_stamp: int) -> Write:
     """Returns a draft that names its audit entry. Protobuf merges concatenated messages, so nothing is parsed."""
-    suffix = event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
-    return write._replace(raw=write.raw + suffix)
+    stamped = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
+    if hash(write.raw) in _valid_events:
+        _remember_valid(hash(stamped))  # The body is unchanged, so it needs no second validation.
+    return write._replace(raw=stamped)
 
 
 def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> None:

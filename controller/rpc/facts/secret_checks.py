@@ -30,11 +30,10 @@ def check_domains(change: FactChange) -> None:
 
 def check_recovery_mode(change: FactChange) -> None:
     """Raises `InRecoveryMode` for a new domain secret: its key may be one that an excluded controller holds."""
-    identity = change.after.identity
-    if recovery.is_recovering(change.after.state, identity) and any(
-        key_name_of(text) for _, text in _secrets_of(change.new) - _secrets_of(change.old)
-    ):
-        raise recovery.rejection(identity.controller, "accept new domain secrets")
+    secrets = _secrets_of(change.new)
+    if secrets and any(key_name_of(text) for _, text in secrets - _secrets_of(change.old)):
+        after = change.after
+        recovery.require_not_recovering(after.state, after.identity, "accept new domain secrets")
 
 
 def _secrets_of(declared: Message | None) -> set[tuple[Names, str]]:
