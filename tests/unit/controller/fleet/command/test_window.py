@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from unittest.mock import patch
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.fleet.command import deliverer, window
@@ -188,6 +188,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
 
 @examples(percent=60)
 @given(_HAPPENINGS, st.sampled_from([1, 2, 5, PLACES]))
+@example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
 def test_the_promises_of_delivery_hold_with_any_window(
     happenings: list[Happening], places: int
 ) -> None:
@@ -205,7 +206,10 @@ def test_the_promises_of_delivery_hold_with_any_window(
         assert delivery.attempts <= 1 or seen.command.semantics is Semantics.AT_LEAST_ONCE
         assert delivery.attempts or seen.cancel_requested
         assert (delivery.answer is not None) == bool(delivery.attempts)
-        assert len({e.state for e in zone.records if e.target == target and e.is_terminal}) == 1
+        outcomes = [e.state for e in zone.records if e.target == target and e.is_terminal]
+        if outcomes[0] is DeliveryState.INDETERMINATE:
+            del outcomes[0]  # The node's late result resolves it.
+        assert set(outcomes) == {delivery.state}
 
 
 @examples(percent=40)
