@@ -2,7 +2,7 @@
 
 zone = fleet.add_controller("zone")
 fleet.partition(zone)
-zone.ctl("create", "policy", "zone/sip", "--config", "port=5060", "--yes")
+zone.ctl("create", "policy", "zone/sip", "--config", "app:port=5060", "--yes")
 fleet.heal(zone)
 fleet.advance(seconds=30)
 assert "sip" in fleet.root.ctl("get", "policies", "zone").out

@@ -6,12 +6,13 @@ import json
 from pathlib import Path
 from typing import Any
 
+from tests.components import APP
 from tests.fleet.runtime import Host
 
 
-def config_file(node: Host) -> Path:
-    return node.data_dir / "config/default.json"
+def config_file(node: Host, component: str = APP) -> Path:
+    return node.data_dir / f"config/{component}.json"
 
 
-def config_of(node: Host) -> Any:
-    return json.loads(config_file(node).read_text())
+def config_of(node: Host, component: str = APP) -> Any:
+    return json.loads(config_file(node, component).read_text())

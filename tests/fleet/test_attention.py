@@ -15,7 +15,7 @@ def test_drift_is_acknowledged_upstream_and_ends_with_its_cause(fleet: Fleet) ->
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge-1", zone, settings={"software_version": "1.0.0"})
 
-    zone.ctl("set desired-state edge-1 --target-version 9.0.0")
+    zone.ctl("set desired-state edge-1 --version app=9.0.0")
     fleet.advance(seconds=3)
     [local], [upstream] = zone.attention("NODE_DRIFT"), root.attention("NODE_DRIFT")
     assert (local.id, local.since) == (upstream.id, upstream.since)
@@ -88,7 +88,7 @@ def test_snoozing_a_partition_does_not_hide_the_next_one(fleet: Fleet) -> None:
 def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_node("edge-1", fleet.add_controller("zone"), settings={"software_version": "1.0.0"})
-    root.ctl("set desired-state edge-1 --target-version 9.0.0")
+    root.ctl("set desired-state edge-1 --version app=9.0.0")
     fleet.advance(seconds=3)
     assert "node-drift" in root.ctl("get attention --domain zone").out
     [item] = root.ctl("get attention --kind node-drift -o json").json["items"]

@@ -23,7 +23,7 @@ def test_a_rollout_waits_for_a_battery_to_charge(fleet: Fleet) -> None:
     assert [item.resource for item in root.attention("NODE_BATTERY_LOW")] == ["nodes/empty"]
 
     root.ctl("set domain global --min-battery 30")
-    root.ctl("create rollout global/v2 --target-version 2.0")
+    root.ctl("create rollout global/v2 --version app=2.0")
     fleet.advance(seconds=5)
     assert root.node_ids("target_version = 2.0") == ["charged", "mains"]
     assert (

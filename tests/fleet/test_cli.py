@@ -33,7 +33,7 @@ def test_a_node_is_created_changed_moved_and_deleted_from_the_root(fleet: Fleet)
     assert first_column(root.ctl("get nodes --domain east --filter tags:lab").out) == ["ID", "gw-1"]
 
     assert (
-        "gw-1" in root.ctl("set desired-state gw-1 --target-version 2.1.0 --config log=debug").out
+        "gw-1" in root.ctl("set desired-state gw-1 --version app=2.1.0 --config app:log=debug").out
     )
     root.ctl("set node gw-1 --display-name 'Gateway One'")
     fleet.advance(seconds=1)
@@ -66,7 +66,7 @@ def test_a_domain_is_created_changed_and_deleted(fleet: Fleet) -> None:
 
 def test_a_policy_round_trips_through_a_file_with_its_etag(fleet: Fleet) -> None:
     ctl, file = fleet.root.ctl, fleet.directory / "base.yaml"
-    ctl("create policy global/base --target-version 2.1.0 --config stir=on")
+    ctl("create policy global/base --version app=2.1.0 --config app:stir=on")
     printed = ctl("get policy global/base -o yaml").out
     assert yaml.safe_load(printed)["policy"]["spec"]["targetVersion"] == "2.1.0"
 
@@ -92,7 +92,9 @@ def test_command_results_observations_and_blobs_are_shown_at_the_root(fleet: Fle
     assert "SUCCEEDED" in pinged
     assert "payload=hello" in pinged
     ctl("command refresh-inventory --domain region --subtree --wait")
-    applied = ctl("command apply-config edge-1 --config log=debug --at-most-once --wait -o json")
+    applied = ctl(
+        "command apply-config edge-1 --config app:log=debug --at-most-once --wait -o json"
+    )
     [delivery] = applied.json["deliveries"]
     assert delivery["state"] == "DELIVERY_STATE_SUCCEEDED"
     assert delivery["output"]["config_hash"].startswith("sha256:")
@@ -262,7 +264,9 @@ def test_authority_is_transferred_and_shown(fleet: Fleet) -> None:
 
 
 def test_yaml_output_keeps_integers_and_can_be_read_back(fleet: Fleet, tmp_path: Path) -> None:
-    fleet.root.ctl("create policy global/radio --config channel=36 --config limits=[0.5,1e30]")
+    fleet.root.ctl(
+        "create policy global/radio --config app:channel=36 --config app:limits=[0.5,1e30]"
+    )
     file = tmp_path / "policy.yaml"
     file.write_text(fleet.root.ctl("get policy global/radio -o yaml").out)
 
@@ -294,6 +298,6 @@ def test_a_current_read_reveals_nothing_about_other_zones(fleet: Fleet) -> None:
 
 def test_an_audit_time_has_milliseconds_on_a_whole_second(fleet: Fleet) -> None:
     fleet.clock.block(seconds=(-time.time_ns() % 10**9) / 1e9)
-    fleet.root.ctl("create policy global/radio --config channel=36 --yes")
+    fleet.root.ctl("create policy global/radio --config app:channel=36 --yes")
 
     assert ".000Z " in fleet.root.ctl("get audit --action create --limit 1").out

@@ -24,7 +24,7 @@ from tests.fleet.replication import audit_entries, open_conflicts
 def zone(fleet: Fleet) -> Controller:
     zone = fleet.add_controller("zone")
     zone.ctl("create node n1 --label site=depot")
-    zone.ctl("create policy zone/sip --config port=5060")
+    zone.ctl("create policy zone/sip --config app:port=5060")
     return zone
 
 
@@ -115,19 +115,19 @@ def test_the_audit_log_names_the_winner_and_the_loser(fleet: Fleet, zone: Contro
     [
         ("set conflict {} --keep-both", "merges the changes of all sides"),
         ("set conflict {} --winner global-control", "the one written at global-control"),
-        ("set policy zone/sip --config a=2", "a later write replaced"),
+        ("set policy zone/sip --config app:a=2", "a later write replaced"),
     ],
 )
 def test_a_resolved_conflict_shows_what_replaced_the_winner(
     fleet: Fleet, zone: Controller, command: str, resolution: str
 ) -> None:
-    conflict = diverge(fleet, zone, "set policy zone/sip --config", "a=1", "b=1")
+    conflict = diverge(fleet, zone, "set policy zone/sip --config", "app:a=1", "b=1")
     zone.ctl(command.format(conflict))
 
     assert "(superseded)" in zone.ctl("get conflicts").out
     described = zone.ctl("describe conflict", conflict).out
     assert resolution in described
-    assert re.search(r"\(current value\) +policy.configuration.a ", described)
+    assert re.search(r"\(current value\) +policy.components.app.configuration.a ", described)
     fleet.advance(seconds=2)
     page = console_page(fleet, "/domains/zone/conflicts?state=settled").text
     assert resolution in page
@@ -149,13 +149,13 @@ def test_pruning_a_node_warns_that_it_closes_a_conflict(
 def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
-    zone.ctl("create policy zone/sip --config port=1")
+    zone.ctl("create policy zone/sip --config app:port=1")
     with partitioned(fleet, region):
-        root.ctl("set policy zone/sip --config a=1 --yes")
-        zone.ctl("set policy zone/sip --config port=2")
+        root.ctl("set policy zone/sip --config app:a=1 --yes")
+        zone.ctl("set policy zone/sip --config app:port=2")
         with partitioned(fleet, zone):
-            region.ctl("set policy zone/sip --config b=1 --yes")
-            zone.ctl("set policy zone/sip --config c=1 --config port=1")
+            region.ctl("set policy zone/sip --config app:b=1 --yes")
+            zone.ctl("set policy zone/sip --config app:c=1 --config app:port=1")
         two_sided = conflict_id(zone)
     fleet.advance(seconds=30)
 
@@ -167,10 +167,10 @@ def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
 def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     root.send_bundle(island)
-    island.ctl("create policy island/sip --config port=1")
+    island.ctl("create policy island/sip --config app:port=1")
     island.send_bundle(root)
-    root.ctl("set policy island/sip --config a=1 --yes")
-    island.ctl("set policy island/sip --config b=1")
+    root.ctl("set policy island/sip --config app:a=1 --yes")
+    island.ctl("set policy island/sip --config app:b=1")
     root.send_bundle(island)
     fleet.advance(seconds=3)
 
@@ -186,7 +186,7 @@ def test_merging_needs_the_role_of_an_update_and_hides_secrets(
     admin = fleet.add_user("adam", "domain-admin", "zone")
     (tmp_path / "pin").write_text("4711")
     conflict = diverge(
-        fleet, zone, "set policy zone/sip", "--config a=1", f"--secret pin={tmp_path}/pin"
+        fleet, zone, "set policy zone/sip", "--config app:a=1", f"--secret app:pin={tmp_path}/pin"
     )
     secret = config_of(zone, "zone/sip")["pin"]
 
@@ -200,20 +200,24 @@ def test_merging_needs_the_role_of_an_update_and_hides_secrets(
 def test_large_desired_states_created_on_both_sides_are_merged_and_rehashed(
     fleet: Fleet, zone: Controller
 ) -> None:
-    many = " ".join(f"--config k{number}=1" for number in range(150))
-    conflict = diverge(fleet, zone, "set desired-state n1", many, "--config b=1")
+    many = " ".join(f"--config app:k{number}=1" for number in range(150))
+    conflict = diverge(fleet, zone, "set desired-state n1", many, "--config app:b=1")
 
     assert "51 more changes" in zone.ctl("describe conflict", conflict).out
     zone.ctl("set conflict --keep-both", conflict)
     zone.ctl("create node n2")
-    zone.ctl(f"set desired-state n2 {many} --config b=1")
+    zone.ctl(f"set desired-state n2 {many} --config app:b=1")
     assert zone.node("n1").desired_state == zone.node("n2").desired_state
 
 
 def test_a_rejected_merge_names_its_obstacle(fleet: Fleet, zone: Controller) -> None:
-    overlap = diverge(fleet, zone, "set policy zone/sip --config", "port=1 --config a=1", "port=2")
-    assert comparison_of(zone, overlap).overlapping_fields == ["policy.configuration.port"]
-    assert "overlap in policy.configuration.port" in merge_error(zone, overlap)
+    overlap = diverge(
+        fleet, zone, "set policy zone/sip --config", "app:port=1 --config app:a=1", "port=2"
+    )
+    assert comparison_of(zone, overlap).overlapping_fields == [
+        "policy.components.app.configuration.port"
+    ]
+    assert "overlap in policy.components.app.configuration.port" in merge_error(zone, overlap)
 
     at_root, at_zone = (" ".join(f"{side}{n}=x" for n in range(40)) for side in "ab")
     too_many = diverge(fleet, zone, "label node n1", at_root, at_zone)
@@ -229,7 +233,9 @@ def test_removing_the_last_key_does_not_overlap_with_adding_another(
     zone.ctl("set conflict --keep-both", diverge(fleet, zone, "label node n1", "site-", "a=1"))
     assert zone.node("n1").spec.labels == {"a": "1"}
 
-    conflict = diverge(fleet, zone, "set policy zone/sip", "--unset-config port", "--config a=1")
+    conflict = diverge(
+        fleet, zone, "set policy zone/sip", "--unset-config app:port", "--config app:a=1"
+    )
     zone.ctl("set conflict --keep-both", conflict)
     assert config_of(zone, "zone/sip") == {"a": 1}
 
@@ -242,10 +248,10 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
     file = tmp_path / "policy.yaml"
     file.write_text("policy: {name: domains/zone/policies/sip, spec: {configuration: null}}")
     conflict = diverge(
-        fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config a=1"
+        fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config app:a=1"
     )
 
-    assert "overlap in policy.configuration" in merge_error(zone, conflict)
+    assert "overlap in policy.components.app.configuration" in merge_error(zone, conflict)
 
 
 def test_role_bindings_merge_only_in_their_labels(fleet: Fleet, zone: Controller) -> None:
@@ -293,7 +299,7 @@ def test_a_write_that_closes_a_conflict_says_so(
     file.write_text("node: {name: nodes/n1, spec: {region: x}}")
     assert "would close" in root.ctl("diff -f", file, code=ExitCode.DIFFERENT).err
 
-    assert "conflict" not in root.ctl("set desired-state n1 --config a=1").err
+    assert "conflict" not in root.ctl("set desired-state n1 --config app:a=1").err
     assert f"would close conflict {conflict}" in root.ctl("label node n1 a=1 --dry-run").err
     assert f"closed conflict {conflict}" in root.ctl("label node n1 a=1").err
     assert "conflict" not in root.ctl("label node n1 a=2").err
@@ -314,7 +320,7 @@ def test_the_console_keeps_both_and_warns_before_closing_a_conflict(
     assert "The conflict is resolved" in console_page(fleet, form, {}).text
     assert zone.node("n1").spec.labels == {"site": "depot", "owner": "noc", "shelf": "3"}
 
-    conflict = diverge(fleet, zone, "set policy zone/sip --config", "a=1", "b=1")
+    conflict = diverge(fleet, zone, "set policy zone/sip --config", "app:a=1", "b=1")
     form, edit = (
         "/do/edit-policy?name=domains/zone/policies/sip",
         {"priority": "5", "reason": "test"},

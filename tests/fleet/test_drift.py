@@ -38,7 +38,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     assert zone.node("silent-1").drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
 
     root.ctl(
-        "create policy global/base --policy-version v1 --config stir.mode=hard --config rate.max=2000"
+        "create policy global/base --policy-version v1 --config app:stir.mode=hard --config app:rate.max=2000"
     )
     fleet.advance(seconds=3)
     drift = zone.node("edge-1").drift
@@ -54,7 +54,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     waived = root.api.WaiveDrift(
         node_pb2.WaiveDriftRequest(
             name="nodes/edge-1",
-            field="configuration.stir",
+            field="components.app.configuration.stir",
             any_value=True,
             reason="not before the audit",
             expire_time=datetime.now(UTC) + timedelta(hours=1),
@@ -65,9 +65,9 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     fleet.advance(seconds=1)
     assert [item.waiver.principal for item in root.node("edge-1").drift.waived] == ["user:alice"]
 
-    zone.ctl("delete waiver edge-1 configuration.stir")
+    zone.ctl("delete waiver edge-1 components.app.configuration.stir")
     assert zone.node("edge-1").drift.drifting_object_count == 2
-    zone.ctl("delete waiver edge-1 configuration.stir", code=ExitCode.NOT_FOUND)
+    zone.ctl("delete waiver edge-1 components.app.configuration.stir", code=ExitCode.NOT_FOUND)
 
     # A number written as a string and an additional null field are not drift.
     equivalent: dict[str, Any] = {"stir": {"mode": "hard", "url": None}, "rate": {"max": "2000"}}
@@ -84,7 +84,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
 
 def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
-    root.ctl("create policy global/base --policy-version v1 --config port=5060")
+    root.ctl("create policy global/base --policy-version v1 --config app:port=5060")
     root.ctl("command apply-desired edge-1")
     fleet.advance(seconds=3)
     assert root.node("edge-1").actual_state.policy_version == "v1"
@@ -104,18 +104,18 @@ def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: C
 
 
 def test_the_cli_shows_waives_and_watches_drift(zone: Controller) -> None:
-    zone.ctl("set desired-state edge-1 --target-version 9.0.0")
+    zone.ctl("set desired-state edge-1 --version app=9.0.0")
     shown = zone.ctl("get drift edge-1").out
     assert "target_version" in shown
     assert "missing_major_release" in shown
     assert "DRIFTING" in zone.ctl("get drift zone").out
     assert "zone" in [domain["id"] for domain in zone.ctl("get drift -o json").json["domains"]]
 
-    waive = "create waiver edge-1 target_version --reason 'no parts' --duration 1h"
+    waive = "create waiver edge-1 components.app.target_version --reason 'no parts' --duration 1h"
     zone.ctl(waive)
     assert "no parts" in zone.ctl("get drift edge-1").out
     assert zone.node_ids("score >= 1") == []
-    zone.ctl("delete waiver edge-1 target_version")
+    zone.ctl("delete waiver edge-1 components.app.target_version")
 
     watched = zone.watch(
         "get drift zone -o json", meanwhile=lambda: zone.ctl("set desired-state edge-1 --replace")

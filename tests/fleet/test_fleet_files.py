@@ -23,12 +23,12 @@ def export_another_federation(fleet: Fleet, directory: Path) -> None:
             "create artifact global/gateway-2 --kind package --component gateway --component-version 2.0",
             f"--digest=sha256:{'0' * 64}",
         )
-        ctl("create policy site-1/base --target-version 2.0 --config log.level=debug")
+        ctl("create policy site-1/base --version app=2.0 --config app:log.level=debug")
         ctl("create node gw-1 --domain cell-1 --kind gateway")
         ctl("create node gw-2 --domain cell-1 --kind gateway")
-        ctl("set desired-state gw-1 --policy base --config port=5060")
+        ctl("set desired-state gw-1 --policy base --config app:port=5060")
         ctl("create relationship gw-1 gw-2 --type signaling --id pair")
-        ctl("create rollout site-1/gateway --target-version 2.0 --wave 10% --needs-approval")
+        ctl("create rollout site-1/gateway --version app=2.0 --wave 10% --needs-approval")
         ctl("create role-binding site-1/on-call --role operator --member user:bob")
         ctl("export", directory)
         ctl("diff -f", directory)
@@ -75,7 +75,7 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
     policy.write_text(policy.read_text().replace("debug", "warning"))
     assert ctl("diff --prune -f", files, code=ExitCode.DIFFERENT).out.splitlines() == [
         "~ policy site-1/base",
-        '    spec.configuration.log.level: "debug" → "warning"',
+        '    spec.components.app.configuration.log.level: "debug" → "warning"',
     ]
     assert "1 change made" in ctl("apply --prune -f", files).err
     assert "as the files say" in ctl("apply --prune -f", files).err

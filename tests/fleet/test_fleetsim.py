@@ -83,7 +83,7 @@ def test_outages_follow_the_seed(fleet: Fleet) -> None:
 def test_a_node_upgrades_to_its_declared_version(fleet: Fleet) -> None:
     simulate(fleet, "upgrades")
 
-    fleet.root.ctl("set desired-state sim-01 --target-version 9.9.9")
+    fleet.root.ctl("set desired-state sim-01 --version app=9.9.9")
     fleet.advance(seconds=25)
 
     assert fleet.root.node_ids("version = 9.9.9") == ["sim-01"]

@@ -67,7 +67,7 @@ def test_kubectl_habits_work(fleet: Fleet) -> None:
 
 def test_a_node_summary_has_twelve_lines(fleet: Fleet) -> None:
     fleet.add_node("edge-7")
-    fleet.root.ctl("set desired-state edge-7 --target-version 9.9")
+    fleet.root.ctl("set desired-state edge-7 --version app=9.9")
 
     lines = fleet.root.ctl("describe node edge-7 --summary").out.splitlines()
 
@@ -104,7 +104,7 @@ def test_other_guesses_get_a_suggestion(fleet: Fleet) -> None:
 
 def test_edit_never_overwrites_a_concurrent_change(fleet: Fleet) -> None:
     root = fleet.root
-    root.ctl("create policy global/base --target-version 1.0.0")
+    root.ctl("create policy global/base --version app=1.0.0")
 
     def edit_slowly(text: str) -> str:
         root.ctl("set policy global/base --priority 7")
@@ -141,7 +141,7 @@ def test_the_first_edit_of_a_domain_policy_detects_a_concurrent_one(
 CREATIONS = {
     "node n": "node n --display-name old",
     "domain d": "domain d --parent global --display-name old",
-    "rollout global/r": "rollout global/r --filter tags:none --target-version 1 --display-name old",
+    "rollout global/r": "rollout global/r --filter tags:none --version app=1 --display-name old",
     "role-binding global/b": "role-binding global/b --role viewer --member user:x --reason old",
     "relationship global/e": "relationship edge-7 domains/global --type control --id e --description old",
     "artifact global/a": "artifact global/a --kind files --component c --component-version 1"
@@ -208,12 +208,12 @@ def test_changing_many_nodes_needs_confirmation(fleet: Fleet) -> None:
     policy = manifest(fleet, "policy: {name: many/filed, spec: {targetVersion: '3'}}")
 
     for line in (
-        "create policy many/p --target-version 1",
-        "set policy many/p --target-version 2",
+        "create policy many/p --version app=1",
+        "set policy many/p --version app=2",
         "delete policy many/p",
         f"apply -f {policy}",
-        "create rollout many/r --target-version 4",
-        "set rollout many/r --target-version 5",
+        "create rollout many/r --version app=4",
+        "set rollout many/r --version app=5",
         "set domain many --quarantine-drift-score 90",
         "command restart --domain many",
         "label nodes --domain many site=north",
@@ -226,7 +226,7 @@ def test_changing_many_nodes_needs_confirmation(fleet: Fleet) -> None:
         assert f"{MANY} nodes" in confirmed.out + confirmed.err, line
 
     # These change few nodes, or none.
-    ctl("create policy many/canary --target-version 1 --node-tag canary")
+    ctl("create policy many/canary --version app=1 --node-tag canary")
     ctl("set policy many/filed --display-name Filed")
     ctl("label policy many/filed team=a")
     ctl("command ping --domain many")
@@ -258,7 +258,7 @@ def test_a_zone_that_never_synced_has_an_unknown_number_of_nodes(fleet: Fleet) -
     Controller(fleet, "zone", root).install("join", root.create_token("--child", "zone"))
     policy = manifest(fleet, "policy: {name: global/filed, spec: {targetVersion: '1'}}")
 
-    for line in ("create policy global/p --target-version 1", f"apply -f {policy}"):
+    for line in ("create policy global/p --version app=1", f"apply -f {policy}"):
         assert "unknown number of nodes" in root.ctl(line, code=ExitCode.USAGE).err, line
         root.ctl(line, "--yes")
     root.ctl("set policy global/p --display-name P")

@@ -18,12 +18,15 @@ NO_ATTRIBUTES = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
 @pytest.fixture
 def zone(fleet: Fleet) -> Controller:
     """A zone below a policy that gives a card number to nodes with the tag `payments`."""
-    fleet.root.ctl("create policy global/payments --node-tag payments --config card=4711 --yes")
+    fleet.root.ctl("create policy global/payments --node-tag payments --config app:card=4711 --yes")
     return fleet.add_controller("zone")
 
 
 def has_card(zone: Controller, node: str) -> bool:
-    return "card" in zone.node(node).effective_desired_state.desired_state.configuration
+    return (
+        "card"
+        in zone.node(node).effective_desired_state.desired_state.components["app"].configuration
+    )
 
 
 def enroll(

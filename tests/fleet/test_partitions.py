@@ -156,10 +156,10 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
 
     fleet.partition(zone)
     fleet.advance(seconds=20)
-    zone.ctl("create policy zone/radio --target-version 2.0")
+    zone.ctl("create policy zone/radio --version app=2.0")
     justification = ("--reason", "odd traffic", "--exit-condition", "checked")
     zone.ctl("set lifecycle edge-1 quarantine", *justification)
-    root.ctl("create policy global/base --target-version 3.0")
+    root.ctl("create policy global/base --version app=3.0")
     assert "zone-control and below: none known" in root.ctl("describe outage zone").out
     page = "/domains/zone/outages"
     assert "Incomplete: the outage has not ended" in text_of(console_page(fleet, page))

@@ -30,11 +30,13 @@ def is_recovering(controller: Controller) -> bool:
 
 
 def set_password(at: Controller, value: str, *, verb: str = "set", code: int = 0) -> Output:
-    return at.ctl(f"{verb} policy {at.name}/base --secret password=- --yes", stdin=value, code=code)
+    return at.ctl(
+        f"{verb} policy {at.name}/base --secret app:password=- --yes", stdin=value, code=code
+    )
 
 
 def password_on(node: Host) -> str:
-    return str(json.loads((node.data_dir / "config/default.json").read_text())["password"])
+    return str(json.loads((node.data_dir / "config/app.json").read_text())["password"])
 
 
 def domain_key(at: Controller) -> str:
@@ -316,10 +318,10 @@ def test_existing_secrets_are_delivered_but_new_ones_are_rejected(
     root.restore(root.back_up())
 
     assert "recovery mode" in root.ctl("apply --yes -f", encrypted_earlier, code=1).err
-    root.ctl("set policy global/base --config port=5060 --yes")
+    root.ctl("set policy global/base --config app:port=5060 --yes")
     nodes = fleet.add_node("n1"), fleet.add_node("n2", zone)
     assert [password_on(node) for node in nodes] == ["original", "original"]
-    root.ctl("set desired-state n1 --secret own=-", stdin="encrypted for the node")
+    root.ctl("set desired-state n1 --secret app:own=-", stdin="encrypted for the node")
 
     root.confirm_membership()
     root.ctl("apply --yes -f", encrypted_earlier)
@@ -514,7 +516,9 @@ def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> N
     root.ctl("bundle import", *delayed)
     fleet.advance(seconds=3)
     assert root.attention("RECOVERY_MODE")
-    rejected = root.ctl("create policy region/base --secret pin=- --yes", stdin="1", code=REJECTED)
+    rejected = root.ctl(
+        "create policy region/base --secret app:pin=- --yes", stdin="1", code=REJECTED
+    )
     assert "region-control is in recovery mode" in rejected.err
     root.send_bundle(region)
     fleet.advance(seconds=3)

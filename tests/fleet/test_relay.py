@@ -13,7 +13,9 @@ def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:
     root, relay = fleet.root, fleet.add_relay("relay-1")
     fleet.add_node("edge-1", relay=relay)
     fleet.add_node("edge-2", relay=relay)
-    root.ctl("command apply-config relay-1 --config port=1")  # Makes the relay report its state.
+    root.ctl(
+        "command apply-config relay-1 --config app:port=1"
+    )  # Makes the relay report its state.
     fleet.advance(seconds=10)
 
     relays = {

@@ -105,8 +105,8 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
     revoked = fleet.add_node("revoked", zone, "--tag", "till")
     revoked.stop()
     zone.ctl("pki revoke node:revoked --domain zone --reason lost")
-    root.ctl("create policy global/base --yes --secret token=-", stdin="inherited")
-    root.ctl("create policy zone/db --yes --secret password=-", stdin="lost")
+    root.ctl("create policy global/base --yes --secret app:token=-", stdin="inherited")
+    root.ctl("create policy zone/db --yes --secret app:password=-", stdin="lost")
     old_token = zone.create_token("--node", "revoked")
     fleet.advance(seconds=5)
 
@@ -119,12 +119,12 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
     assert "JOIN_TOKEN_REVOKED" in run_command(souverix_node, ("join", old_token, *files), None).err
     run_command(souverix_node, ("join", zone.create_token("--node", "revoked"), *files))
     revoked.start()
-    root.ctl("set policy zone/db --yes --secret password=-", stdin="renewed")
+    root.ctl("set policy zone/db --yes --secret app:password=-", stdin="renewed")
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert root.ctl("get nodes").out.count("LIVE") == 2
     for node, tag in ((pinned, "kiosk"), (revoked, "till")):
         assert root.node(node.name).spec.tags == [tag]
-        config = json.loads((node.data_dir / "config/default.json").read_text())
+        config = json.loads((node.data_dir / "config/app.json").read_text())
         assert config == {"token": "inherited", "password": "renewed"}
 
 
@@ -213,7 +213,7 @@ def test_an_encrypted_token_survives_a_signing_key_rotation(fleet: Fleet) -> Non
 def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) -> None:
     root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
     zone = fleet.add_controller("hidden-zone")
-    root.ctl("create policy hidden-zone/hidden-policy --yes --secret password=-", stdin="lost")
+    root.ctl("create policy hidden-zone/hidden-policy --yes --secret app:password=-", stdin="lost")
     token = root.create_token("--child", zone.name, "--replace", "--reason", "hidden-reason")
     destroy(zone)
     assert "hidden-policy" in zone.install("join", token).err

@@ -128,7 +128,7 @@ def test_lost_artifact_content_is_reported_until_it_is_uploaded_again(
     root.ctl(CREATE_ARTIFACT, 2, "global/app", "--payload", payload, "--sbom", sbom)
     root.ctl(CREATE_ARTIFACT, 3, "global/never-uploaded", "--digest", sha256_digest(b"3"))
     restore(fleet, root, backup)
-    root.ctl("create rollout global/app --target-component app=2")
+    root.ctl("create rollout global/app --version app=2")
     root.ctl("label artifact global/app verified=again")
     fleet.advance(seconds=10)
 
@@ -205,7 +205,7 @@ def test_a_backup_from_before_the_first_secret_has_its_key(
     controller = zone if domain == "zone" else fleet.root
     fleet.root.ctl("set domain global --drift-correction correct")
     backup = controller.back_up()
-    controller.ctl(f"create policy {domain}/db --secret password=- --yes", stdin="opensesame")
+    controller.ctl(f"create policy {domain}/db --secret app:password=- --yes", stdin="opensesame")
     restore(fleet, controller, backup)
 
     assert config_of(fleet.add_node("edge-1", controller)) == {"password": "opensesame"}
@@ -215,8 +215,8 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
     fleet: Fleet, zone: Controller
 ) -> None:
     fleet.root.ctl("set domain global --drift-correction correct")
-    fleet.root.ctl("create policy global/base --secret token=- --yes", stdin="inherited")
-    zone.ctl("create policy zone/db --secret password=- --yes", stdin="old")
+    fleet.root.ctl("create policy global/base --secret app:token=- --yes", stdin="inherited")
+    zone.ctl("create policy zone/db --secret app:password=- --yes", stdin="old")
     zone.stop()
     store = KeyStore(zone.data_dir)
     seeds = [name for name in store.shared.entries if name.startswith("secret-seed/")]

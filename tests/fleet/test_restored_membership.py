@@ -44,11 +44,11 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
     root.ctl("set domain global --drift-correction correct")
     honest, stolen = fleet.add_controller("honest"), fleet.add_controller("stolen")
     honest_node, stolen_node = fleet.add_node("edge-1", honest), fleet.add_node("edge-2", stolen)
-    root.ctl("create policy global/base --yes --secret password=-", stdin="first-marker")
+    root.ctl("create policy global/base --yes --secret app:password=-", stdin="first-marker")
     fleet.advance(seconds=5)
     backup = root.back_up()
     retire(fleet, root, stolen)
-    root.ctl("set policy global/base --yes --secret password=-", stdin="second-marker")
+    root.ctl("set policy global/base --yes --secret app:password=-", stdin="second-marker")
     fleet.advance(seconds=5)
 
     root.restore(backup)

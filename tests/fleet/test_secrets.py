@@ -78,7 +78,7 @@ def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Control
 
     for secret in (PASSWORD, REPLACEMENT):
         declared = root.ctl(
-            f"set desired-state edge-1 --config 'note={PUBLIC}' --secret db.password=- -o json",
+            f"set desired-state edge-1 --config 'app:note={PUBLIC}' --secret app:db.password=- -o json",
             stdin=f"{secret}\n",
         )
         assert "/node/edge-1" in declared.err
@@ -102,7 +102,9 @@ def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(
     assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
     assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
-    root.ctl("create rollout zone/password --secret password=- --soak-time 1s", stdin=REPLACEMENT)
+    root.ctl(
+        "create rollout zone/password --secret app:password=- --soak-time 1s", stdin=REPLACEMENT
+    )
     fleet.advance(seconds=10)
     assert config_of(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
     assert "COMPLETED" in root.ctl("get rollout zone/password").out
@@ -138,7 +140,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     assert config_of(node) == {"token": TOKEN}
 
     stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["configuration"]
-    island.ctl("create policy island/copy --config", f"password={stolen['password']}")
+    island.ctl("create policy island/copy --config", f"app:password={stolen['password']}")
     fleet.advance(seconds=5)
     assert "is for the nodes of domain zone" in island.ctl(events).out
     assert config_of(node) == {"token": TOKEN}
@@ -163,7 +165,7 @@ def test_retiring_a_zone_flags_the_secrets_that_it_could_read(
     assert "password" not in warning
     assert exposed() == ["token"]
 
-    root.ctl("set policy global/base --secret token=- --yes", stdin=REPLACEMENT)
+    root.ctl("set policy global/base --secret app:token=- --yes", stdin=REPLACEMENT)
     assert exposed() == []
     fleet.advance(seconds=5)
     assert config_of(node)["token"] == REPLACEMENT
@@ -191,7 +193,7 @@ def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: 
     fleet.advance(seconds=5)
     relay = fleet.add_relay("relay-1", zone)
     late = fleet.add_node("late", zone, relay=relay)
-    zone.ctl("set desired-state edge-1 --config key=new")
+    zone.ctl("set desired-state edge-1 --config app:key=new")
     fleet.advance(seconds=5)
 
     assert config_of(late) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}

@@ -23,12 +23,19 @@ def write_revisions(zone: Controller, revisions: range) -> None:
     """Writes node configurations of 4 kB each, which is much more than their audit entries."""
     node = node_pb2.Node(name="nodes/edge-1")
     for number in revisions:
-        node.desired_state.configuration.update({"revision": number, "padding": "x" * 4000})
+        node.desired_state.components["app"].configuration.update(
+            {"revision": number, "padding": "x" * 4000}
+        )
         zone.api.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
 
 
 def revision(at: Controller) -> int:
-    return int(at.node("edge-1").desired_state.configuration.fields["revision"].number_value)
+    return int(
+        at.node("edge-1")
+        .desired_state.components["app"]
+        .configuration.fields["revision"]
+        .number_value
+    )
 
 
 def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet) -> None:

@@ -27,6 +27,7 @@ from souverix.trust.agent_proofs import (
 )
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
+from tests.components import running_app
 
 NODE, SOURCE, RUN, CONTROLLER = "n1", "s1", "r1", "edge-zone-a1-control"
 TOKEN, NONCE = b"t" * 16, b"n" * 32
@@ -115,7 +116,7 @@ def _reports() -> list[bytes]:
     found = []
     for sequence in range(1, REPORTS + 1):
         if sequence % 2:
-            state = node_pb2.ActualState(reported_version=f"v{sequence}")
+            state = node_pb2.ActualState(components=running_app(f"v{sequence}"))
             report = nodelink_pb2.Report(sequence=sequence, actual_state=state)
         else:
             seen = observation_pb2.Inventory(hostname=NODE, kernel=f"k{sequence}")
@@ -224,13 +225,13 @@ def _say_twice(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
 
 def _forge(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
     at = chance.randrange(len(chunk.reports))
-    state = node_pb2.ActualState(reported_version=f"forged-{chance.random()}")
+    state = node_pb2.ActualState(components=running_app(f"forged-{chance.random()}"))
     report = nodelink_pb2.Report(sequence=at + 1, actual_state=state)
     chunk.reports[at] = report.SerializeToString()
 
 
 def _append(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    state = node_pb2.ActualState(reported_version="more")
+    state = node_pb2.ActualState(components=running_app("more"))
     for sequence in range(REPORTS + 1, REPORTS + 1 + chance.randint(1, 100)):
         report = nodelink_pb2.Report(sequence=sequence, actual_state=state)
         chunk.reports.append(report.SerializeToString())

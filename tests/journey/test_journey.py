@@ -44,7 +44,13 @@ def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalF
         """Retries while there is no leader. The request id makes that safe."""
         eventually(
             lambda: zone(
-                "create", "policy", f"{ZONE}/{name}", "--config", f"{name}=1", "--request-id", name
+                "create",
+                "policy",
+                f"{ZONE}/{name}",
+                "--config",
+                f"app:{name}=1",
+                "--request-id",
+                name,
             )
         )
 

@@ -11,7 +11,7 @@ from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Site, new_site
 from tools.lab.federation import LocalFederation
 
-TO_2 = ("--target-version", "2.0")
+TO_2 = ("--version", "app=2.0")
 
 #: Pauses that would be most of the time of these tests.
 SHORTENED = (

@@ -204,7 +204,7 @@ def test_an_applied_configuration_is_kept_by_the_node_and_reported(fleet: Fleet)
     document.update({"log": {"level": "debug"}})
     action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=document))
     delivery = fleet.wait_for(fleet.issue(action=action), State.DELIVERY_STATE_SUCCEEDED)
-    kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "default.json"
+    kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "app.json"
     assert json.loads(kept.read_text()) == {"log": {"level": "debug"}}
 
     def is_reported() -> bool:

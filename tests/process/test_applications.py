@@ -15,7 +15,7 @@ from tools.lab.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
-ADD = ("--updater", "web=files", "--target-component", "web=1")
+ADD = ("--updater", "web=files", "--version", "web=1")
 
 
 @pytest.fixture

@@ -52,7 +52,7 @@ healthy_s = 0.5
             "--component-version", "2.0", "--payload", str(new), "--expect-file", f"{program}={new}",
         )  # fmt: skip
         zone("set", "domain", ZONE, "--drift-correction", "correct")
-        zone("create", "policy", f"{ZONE}/base", "--target-version", "2.0", "--config", "port=1")
+        zone("create", "policy", f"{ZONE}/base", "--version", "app=2.0", "--config", "app:port=1")
         wait_until(lambda: version() == "2.0", "the node is updated")
         wait_until(
             lambda: "SUCCEEDED" in zone("describe", "node", NODE).out,

@@ -88,7 +88,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         federation.start_all()
         ctl, backup = Ctl.at(federation, "global"), str(tmp_path / "backup.tar")
         command = ("restore", backup, f"--config={federation.config_path('global')}")
-        ctl("create", "policy", "global/before", "--config", "a=1")
+        ctl("create", "policy", "global/before", "--config", "app:a=1")
         omission = f"not in it: trust.signing_key ({federation.signing_key('global')} is secret"
         assert omission in ctl("backup", "create", "--out", backup).out
         assert "stop its controller first" in run_controller(*command, code=1).err
@@ -103,7 +103,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         run_controller(*command)  # An interrupted restore can be repeated.
         federation.start_all()
         ctl("get", "policy", "global/before")
-        ctl("create", "policy", "global/after", "--config", "b=1")
+        ctl("create", "policy", "global/after", "--config", "app:b=1")
         federation.stop()
         assert "later commits: it is not changed" in run_controller(*command).out
 

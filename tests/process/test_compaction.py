@@ -44,7 +44,7 @@ def write(client: Clients) -> None:
     """Policies that fill segments, for nothing in them repeats."""
     for number in range(POLICIES):
         spec = policy_pb2.PolicySpec(version=f"v{number}")
-        spec.configuration.update({"filler": os.urandom(POLICY_BYTES // 2).hex()})
+        spec.components["app"].configuration.update({"filler": os.urandom(POLICY_BYTES // 2).hex()})
         client.stub.CreatePolicy(
             policy_pb2.CreatePolicyRequest(domain=TOP, policy_id=f"p{number}", spec=spec),
             timeout=DEADLINE_S,

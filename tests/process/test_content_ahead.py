@@ -76,10 +76,10 @@ def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> 
         wait_until(lambda: len(top(*listing).json.get("nodes", [])) == len(NODES), "all nodes")
 
         waves = ("--filter", "id != corrected", "--wave", "canary: id = canary")
-        target = ("--target-version", "1", "--soak-time", "100ms")
+        target = ("--version", "app=1", "--soak-time", "100ms")
         top("create", "rollout", f"{TOP}/one", *target, *waves)
         wait_until(lambda: any(tmp_path.glob(f"**/cached/{one}")), "the content at the zone")
-        zone("set", "desired-state", "corrected", "--target-version", "2")
+        zone("set", "desired-state", "corrected", "--version", "app=2")
         wait_until(lambda: holders(two) == {"corrected"}, "the content of the desired state")
         assert holders(one) <= {"canary"}
 

@@ -83,7 +83,7 @@ def test_programs_follow_a_standbys_hint_and_pass_a_frozen_leader(tmp_path: Path
         federation.start_agent(ROOT, "n1", server=standby)
         wait_until(lambda: is_linked(ctl_at(federation, ROOT, leader)), "links by the hint")
         ctl_at(federation, ROOT, standby)(
-            "create", "policy", f"{ROOT}/p1", "--target-version", "2.0.0"
+            "create", "policy", f"{ROOT}/p1", "--version", "app=2.0.0"
         )
 
         federation.enroll(ROOT, Kind.NODE, "n2")

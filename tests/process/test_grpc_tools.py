@@ -39,7 +39,7 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
         federation.install("zone")
         ctl = Ctl.at(federation, "global")
         ctl("create", "node", "edge-1")
-        ctl("create", "policy", "global/sip", "--config", "port=5060", "--yes")
+        ctl("create", "policy", "global/sip", "--config", "app:port=5060", "--yes")
         ctl("command", "ping", "edge-1")
         yield federation
 

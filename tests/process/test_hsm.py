@@ -107,7 +107,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
     federation.start_agent("global", "edge")
 
     def goes_on(policy: str) -> None:
-        ctl("create", "policy", f"global/{policy}", "--target-version", "1", "--yes")
+        ctl("create", "policy", f"global/{policy}", "--version", "app=1", "--yes")
         wait_until(lambda: "LIVE" in ctl("get", "nodes").out, "the node")
         assert "SUCCEEDED" in ctl("command", "ping", "edge", "--wait").out
 

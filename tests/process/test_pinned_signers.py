@@ -142,7 +142,7 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     signature = site.directory / "signature"
     signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
     site.publish("2", "--payload-signature", str(signature))
-    site.zone("set", "desired-state", NODE, "--target-version", "2")
+    site.zone("set", "desired-state", NODE, "--version", "app=2")
     site.await_release("2", grade="VERIFICATION_GRADE_SIGNATURE", signer="thief")
 
     # While the node is away, its pins change twice: the stolen key is replaced, and statements are demanded.
@@ -152,7 +152,7 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     succeed(site, 3, pins(*signers, threshold=2, generation=3, require_statement=["app"]))
     site.publish("3", "--envelope", site.statement("3", 3, BUILD))
     site.publish("1", "--envelope", site.statement("1", 1, BUILD))
-    site.zone("set", "desired-state", NODE, "--target-version", "3")
+    site.zone("set", "desired-state", NODE, "--version", "app=3")
     site.start_agent()
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
     shown = site.top("describe", "node", NODE).out
@@ -177,7 +177,7 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
 
     # The owner permits what the node has just refused.
     site.lie_file.unlink()
-    site.zone("set", "desired-state", NODE, "--target-version", "1")
+    site.zone("set", "desired-state", NODE, "--version", "app=1")
     permission = site.statement("1", 1, BUILD, "--back-from", "3")
     site.top("create", "envelope", f"{TOP}/app-1", permission)
     site.await_release("1", counter=1, highestCounter=3)
@@ -234,7 +234,7 @@ def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(si
     signature = site.directory / "signature"
     signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
     site.publish("2", "--payload-signature", str(signature))
-    site.zone("set", "desired-state", NODE, "--target-version", "2", "--config", "name=a")
+    site.zone("set", "desired-state", NODE, "--version", "app=2", "--config", "app:name=a")
     await_file("name a at none")
     site.zone("label", "node", NODE, "site=oslo")
     await_file("name a at oslo")

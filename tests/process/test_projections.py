@@ -33,7 +33,7 @@ def test_supply_chain_views_filter_by_domain_tag_policy_and_time(
         site.await_reports()
         site.take_away(node)
         ctl("create", "domain", "south", "--parent", "global", "--kind", "edge-zone")
-        ctl("create", "policy", "global/base", "--node-tag", "lab", "--target-version", "2.0")
+        ctl("create", "policy", "global/base", "--node-tag", "lab", "--version", "app=2.0")
         untagged = datetime.now(UTC).isoformat()
         ctl("set", "node", node.id, "--tag", "lab")
 
@@ -71,7 +71,7 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
         site.offer("3.1", "modem")
         site.await_reports()
         site.take_away(absent)
-        ctl("create", "policy", "west/apps", "--target-version", "2.0", "--config", "a=1")
+        ctl("create", "policy", "west/apps", "--version", "app=2.0", "--config", "app:a=1")
         ctl("command", "apply-desired", present.id, "--wait")
         site.await_nodes("compliance = COMPLIANT compliance_score = 1 pending_updates = 0", present)
         owed = {"messages": "", "versionUpdates": "1", "configUpdates": "1", "policyUpdates": "1"}
@@ -84,7 +84,7 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
         rollout.do("abort")
         assert backlog(absent) == owed
 
-        ctl("set", "policy", "west/apps", "--target-version", "3.0")
+        ctl("set", "policy", "west/apps", "--version", "app=3.0")
         assert ctl.run("command", "apply-desired", present.id, "--wait").code
         site.await_nodes("phase = DEGRADED version = 2.0 compliance_score = 0.5", present)
         lines = ctl("describe", "node", present.id).out.splitlines()

@@ -75,9 +75,9 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
             "set",
             "desired-state",
             "n1",
-            "--target-version",
-            "2.0",
-            "--target-component",
+            "--version",
+            "app=2.0",
+            "--version",
             "dock=2.0",
         )
         wait_until(lambda: runs("app", "tested") and runs("dock", "firmware"), "both releases")
@@ -92,7 +92,7 @@ def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what
 
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")
-        ctl("set", "desired-state", "n1", "--target-version", "3.0")
+        ctl("set", "desired-state", "n1", "--version", "app=3.0")
         reported = "version 3.0 is held back: domains/global/artifacts/app-3 is for s390x"
         wait_until(
             lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report"

@@ -10,6 +10,7 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
+from tests.components import running_app
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -66,7 +67,7 @@ def replay_in(
 
 def add_backlog(federation: LocalFederation, node: str, reports: int) -> None:
     """Appends reports of 10 kB each to the backlog of a stopped agent."""
-    state = node_pb2.ActualState(reported_version="2.0.0", config_name="x" * 10_000)
+    state = node_pb2.ActualState(components=running_app("2.0.0"), config_name="x" * 10_000)
     row = (node, "actual_state", nodelink_pb2.Report(actual_state=state).SerializeToString())
     with (
         closing(sqlite3.connect(federation.directory / f"agent-{node}/agent.db")) as database,

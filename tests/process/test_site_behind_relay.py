@@ -135,7 +135,7 @@ def test_a_relay_that_restarts_during_a_download_fails_no_update(
         *("create", "artifact", f"{ZONE}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(release.read_bytes())),
     )
-    site.ctl("create", "policy", f"{ZONE}/release", "--target-version", "2.0", "--yes")
+    site.ctl("create", "policy", f"{ZONE}/release", "--version", "app=2.0", "--yes")
     installed, settings = tmp_path / "gateway", tmp_path / "node.toml"
     installed.mkdir()
     settings.write_text(

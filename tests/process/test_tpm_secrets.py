@@ -47,7 +47,7 @@ def test_a_copied_disk_reveals_no_secret(
     app, state, settings = disk / "app", disk / f"agent-{NODE}", disk / "node.toml"
     app.mkdir(parents=True)
     settings.write_text(SETTINGS.format(app=app, tmpfs=tmpfs))
-    document, rendered = state / "config/default.json", app / "config/app.conf"
+    document, rendered = state / "config/app.json", app / "config/app.conf"
     (app / "tell").write_text(f"#!/bin/sh\ncat {document} {rendered}")
     (app / "tell").chmod(0o755)
     plans = [DomainPlan(ZONE, log="sqlite")]
@@ -55,7 +55,7 @@ def test_a_copied_disk_reveals_no_secret(
 
     def secret(field: str, name: str) -> tuple[str, str]:
         (tmp_path / name).write_text(f"{SECRET} {name}")
-        return "--secret", f"{field}={tmp_path / name}"
+        return "--secret", f"app:{field}={tmp_path / name}"
 
     def arrives(file: Path, name: str) -> None:
         wait_until(lambda: file.exists() and f"{SECRET} {name}" in file.read_text(), name, 180)

@@ -262,7 +262,7 @@ def roll_out(life: Life) -> None:
 
 def go_wrong(life: Life) -> None:
     life.publish("app", KINDS["app"], 3, is_stated=False)
-    life.ctl(f"set desired-state {NODE} --replace --target-version 3")
+    life.ctl(f"set desired-state {NODE} --replace --version app=3")
     life.ctl(f"command apply-desired {NODE}")
     life.shows("NodeVerification.refused ComponentUpdate.reason")
     life.file("node.pins.toml", "unusable")

@@ -42,7 +42,8 @@ def run(nodes: int = NODES) -> dict[str, Any]:
             raise RuntimeError(f"the queue does not cover {before} drifting nodes after the start")
         start_s = time.monotonic() - began_s
         say(f"attention: covers {before} nodes after {start_s:.0f} s; now the policy")
-        spec = policy_pb2.PolicySpec(version="v1", target_version="1.5.9", enforced=True)
+        spec = policy_pb2.PolicySpec(version="v1", enforced=True)
+        spec.components["gateway"].target_version = "1.5.9"
         began_s, before_cpu_s = time.monotonic(), cpu_s(controller)
         deployment.call(
             DOMAIN, policy_pb2.CreatePolicyRequest(domain=DOMAIN, policy_id="release", spec=spec)

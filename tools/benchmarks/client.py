@@ -33,13 +33,14 @@ def desired_state(version: str) -> node_pb2.DesiredState:
     """Returns a desired state of realistic size."""
     body = node_pb2.DesiredState(
         policy="p1",
-        target_version=version,
-        config_name="config-v2.1",
+        components={"gateway": node_pb2.ComponentSpec(target_version=version)},
         constraints=node_pb2.Constraints(
             maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
         ),
     )
-    body.configuration.update({"upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": 400})
+    body.components["gateway"].configuration.update(
+        {"upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": 400}
+    )
     return body
 
 

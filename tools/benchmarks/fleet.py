@@ -95,13 +95,16 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
 def _declared(chance: random.Random) -> node_pb2.DesiredState:
     body = node_pb2.DesiredState(
         policy=f"bundle-{chance.randrange(BUNDLES):02}",
-        target_version=f"1.{chance.choice((4, 4, 5))}.{chance.randrange(1, 10)}",
-        config_name=f"config-v{chance.randrange(9)}.{chance.randrange(9)}",
+        components={
+            "gateway": node_pb2.ComponentSpec(
+                target_version=f"1.{chance.choice((4, 4, 5))}.{chance.randrange(1, 10)}"
+            )
+        },
         constraints=node_pb2.Constraints(
             maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
         ),
     )
-    body.configuration.update(
+    body.components["gateway"].configuration.update(
         {
             "realm": REALM,
             "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"],
@@ -109,25 +112,25 @@ def _declared(chance: random.Random) -> node_pb2.DesiredState:
             "limit": chance.randrange(1000),
         }
     )
-    body.config_hash = configuration_hash(body.configuration)
     return body
 
 
 def _reported(declared: node_pb2.DesiredState, kind: str) -> node_pb2.ActualState:
     body = node_pb2.ActualState(
-        reported_version=declared.target_version,
         policy=declared.policy,
         policy_version=f"policy-v3.{int(declared.policy[-2:]) % 7}",
-        config_name=declared.config_name,
-        configuration=declared.configuration,
+    )
+    spec = declared.components["gateway"]
+    component = body.components.add(
+        name="gateway", version=spec.target_version, configuration=spec.configuration
     )
     if kind == "older release":
-        body.reported_version = f"1.3.{declared.target_version[-1]}"
+        component.version = f"1.3.{spec.target_version[-1]}"
     elif kind == "another limit":
-        body.configuration["limit"] = 400.5
+        component.configuration["limit"] = 400.5
     elif kind == "another codec too":
-        body.configuration["codecs"] = ["opus", "amr-wb", "pcmu"]
-    body.config_hash = configuration_hash(body.configuration)
+        component.configuration["codecs"] = ["opus", "amr-wb", "pcmu"]
+    component.config_hash = configuration_hash(component.configuration)
     return body
 
 

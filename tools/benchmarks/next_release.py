@@ -136,7 +136,7 @@ class Site:
     def update(self, component: str, version: str, nodes: Sequence[str] = (_NODE,)) -> None:
         """Desires a version of all nodes, and waits until some have installed it."""
         target = f"{component}={version}"
-        self.ctl("set", "policy", f"{_ROOT}/releases", "--target-component", target, "--yes")
+        self.ctl("set", "policy", f"{_ROOT}/releases", "--version", target, "--yes")
         agents = [self._federation.directory / f"agent-{node}" for node in nodes]
 
         def has_succeeded(agent: Path) -> bool:

@@ -240,7 +240,8 @@ class _Twins:
         again.
         """
         began_s = time.perf_counter()
-        spec = policy_pb2.PolicySpec(version="v1", target_version="1.5.9", enforced=True)
+        spec = policy_pb2.PolicySpec(version="v1", enforced=True)
+        spec.components["gateway"].target_version = "1.5.9"
         request = policy_pb2.CreatePolicyRequest(domain=DOMAIN, policy_id="release", spec=spec)
         Stub(channel).CreatePolicy(request)
         self._wait_until_read()

@@ -89,18 +89,17 @@ def _hash(chance: random.Random) -> str:
 def actual_state(chance: random.Random, number: int) -> node_pb2.ActualState:
     """Returns the report of a node, for a number in the run."""
     body = node_pb2.ActualState(
-        reported_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}",
         policy=f"p{chance.randrange(POLICIES)}",
         policy_version=f"policy-v{chance.randrange(9)}.{chance.randrange(9)}",
-        config_name=f"config-v{chance.randrange(9)}.{chance.randrange(9)}",
-        config_hash=_hash(chance),
         runtime=node_pb2.RuntimeState(
             health=node_pb2.RUNTIME_HEALTH_OK,
             battery_pct=chance.randrange(101),
             health_reason="all functions answer within their limits",
         ),
     )
-    body.configuration.update(
+    version = f"2.{chance.randrange(10)}.{chance.randrange(30)}"
+    component = body.components.add(name="gateway", version=version, config_hash=_hash(chance))
+    component.configuration.update(
         {
             "realm": REALM,
             "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060", "10.0.0.3:5060"],
@@ -118,14 +117,16 @@ def declared_state(chance: random.Random) -> node_pb2.DesiredState:
     """Returns the declaration of an operator."""
     body = node_pb2.DesiredState(
         policy=f"p{chance.randrange(POLICIES)}",
-        target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}",
-        config_name=f"config-v{chance.randrange(9)}.{chance.randrange(9)}",
-        config_hash=_hash(chance),
+        components={
+            "gateway": node_pb2.ComponentSpec(
+                target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}"
+            )
+        },
         constraints=node_pb2.Constraints(
             maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
         ),
     )
-    body.configuration.update(
+    body.components["gateway"].configuration.update(
         {
             "realm": REALM,
             "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"],
@@ -139,11 +140,15 @@ def _policy(chance: random.Random) -> policy_pb2.PolicySpec:
     body = policy_pb2.PolicySpec(
         display_name="Access edge, standard service",
         version=f"policy-v{chance.randrange(9)}.{chance.randrange(9)}",
-        target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}",
+        components={
+            "gateway": node_pb2.ComponentSpec(
+                target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}"
+            )
+        },
         constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC"),
         tags=["access", "standard", "voice", "edge-zone-a1", "2026-maintained"],
     )
-    body.configuration.update(
+    body.components["gateway"].configuration.update(
         {"realm": REALM, "codecs": ["opus", "amr-wb"], "limit": chance.randrange(1000)}
     )
     return body

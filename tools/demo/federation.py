@@ -80,7 +80,7 @@ class Demo:
         names = node_names(f"{zone}-n", SIMULATED[zone])
         for site, tags, nodes in (
             ("harbour", ["gateway", "radio"], names[:4]),
-            ("depot", ["gateway"], names[4:]),
+            ("depot", ["gateway", "depot"], names[4:]),
         ):
             spec = node_pb2.NodeSpec(kind=edge, tags=tags, labels={"site": site})
             federation.create_nodes(zone, nodes, spec)

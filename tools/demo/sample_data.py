@@ -43,7 +43,7 @@ def populate(demo: Demo) -> None:
         # Drift is only reported by default, so these nodes keep drifting until the user enables correction.
         ctl(
             f"--context {zone} create policy {zone}/radio --node-tag radio"
-            " --config channel=6 --config power=20 --yes"
+            " --config app:channel=6 --config app:power=20 --yes"
         )
         demo.start_simulated_nodes(zone)
     demo.start_host_node()
@@ -53,7 +53,7 @@ def populate(demo: Demo) -> None:
     _wait_for_reports(demo, ROOT, NODE_COUNT)
     # The rollout leaves out the radio nodes, because an update would also correct their drift.
     ctl(
-        f"create rollout {ROLLOUT} --target-version souverix-rempart-1.5.0 --filter labels.site=depot"
+        f"create policy {ROLLOUT} --version app=souverix-rempart-1.5.0 --node-tag depot"
         " --wave 25% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
     )
     # The root now knows which advisories the island needs.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from google.protobuf import struct_pb2
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from controller.fleet.twin.configuration_drift import configuration_hash
 from souverix.client import AsyncClient, Refused
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
 from tools.tour.command import run_command
@@ -35,6 +35,7 @@ from tools.tour.stage import (
 )
 
 POLICY = f"domains/{ZONE_A1}/policies/radio"
+COMPONENT = "app"
 
 #: The document that the zone applies to its node while it is cut off.
 DOCUMENT = {"radio": {"channel": 11, "power_dbm": 17}}
@@ -60,18 +61,16 @@ async def cut_off(stage: Stage) -> None:
     noticed_s = max(region_s, zone_s)
     stage.display.happened("both sides say DISCONNECTED", noticed_s)
 
-    document = struct_pb2.Struct()
-    document.update(DOCUMENT)
-    apply = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(config_name="radio", document=document)
-    )
+    apply = command_pb2.Action()
+    apply.apply_config.components[COMPONENT].document.update(DOCUMENT)
     [delivery], command_s = await run_command(stage, zone, REAL_NODE, apply)
-    applied = delivery.output["config_hash"]
+    applied = document_of(delivery.output)["components"][COMPONENT]["config_hash"]
     stage.display.happened(f"the zone works on: apply-config at {REAL_NODE}", command_s)
-    desired = await _declare(zone)
+    node = await _declare(zone)
+    declared = configuration_hash(node.desired_state.components[COMPONENT].configuration)
     expect(
-        desired.desired_state.config_hash == applied,
-        f"the node holds {applied}, declared is {desired.desired_state.config_hash}",
+        declared == applied,
+        f"the node holds {applied}, declared is {declared}",
     )
     stage.display.happened("the zone works on: desired state set, the node holds what it names")
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
@@ -141,13 +140,13 @@ async def _change(client: AsyncClient, channel: int, version: str) -> receipt_pb
 
 def _spec(channel: int, version: str) -> policy_pb2.PolicySpec:
     spec = policy_pb2.PolicySpec(display_name="Radio of the zone", version=version)
-    spec.configuration.update({"radio": {"channel": channel}})
+    spec.components[COMPONENT].configuration.update({"radio": {"channel": channel}})
     return spec
 
 
 def channel_of(policy: policy_pb2.Policy) -> str:
     """The radio channel in a policy."""
-    return f"{document_of(policy.spec.configuration)['radio']['channel']:g}"
+    return f"{document_of(policy.spec.components[COMPONENT].configuration)['radio']['channel']:g}"
 
 
 async def _known(client: AsyncClient) -> Seen[policy_pb2.Policy]:
@@ -164,8 +163,8 @@ async def _disconnected(client: AsyncClient, peer: str) -> Seen[controller_pb2.P
 
 
 async def _declare(zone: AsyncClient) -> node_pb2.Node:
-    desired = node_pb2.DesiredState(config_name="radio")
-    desired.configuration.update(DOCUMENT)
+    desired = node_pb2.DesiredState()
+    desired.components[COMPONENT].configuration.update(DOCUMENT)
     reply = await zone.call(
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(name=f"nodes/{REAL_NODE}", desired_state=desired),

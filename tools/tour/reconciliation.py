@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from souverix.v1 import conflict_pb2, policy_pb2
 from tools.lab.display import duration
-from tools.tour.partition import POLICY, channel_of
+from tools.tour.partition import COMPONENT, POLICY, channel_of
 from tools.tour.questions import conflicts_at, document_of, node_at, policy_at
 from tools.tour.stage import (
     GLOBAL,
@@ -52,7 +52,7 @@ async def heal_and_converge(stage: Stage) -> str:
     expect(unconfirmed == {region: True, zone: False}, f"unconfirmed are {unconfirmed}")
     node = await node_at(stage.client(GLOBAL), REAL_NODE)
     expect(
-        node.desired_state.config_name == "radio",
+        COMPONENT in node.desired_state.components,
         f"the desired state set behind the cut has not reached {GLOBAL}",
     )
     return f"converged {duration(took_s)} after the link was back, conflict recorded"

@@ -1,5 +1,6 @@
-"""Step: a new version reaches the shops of two zones in waves. The canary refuses a bad one, and a zone that is cut off
-finishes alone.
+"""Step: a policy rolls out a version to two zones in waves.
+
+A bad version stops at the canary, and a disconnected zone finishes on its own.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import tarfile
 from collections.abc import Iterable
 
 from souverix.client import AsyncClient
-from souverix.v1 import rollout_pb2
+from souverix.v1 import node_pb2, rollout_pb2
 from tools.lab.display import duration
 from tools.tour.questions import node_at
 from tools.tour.shell import play_line, shown, souverixctl
@@ -20,35 +21,34 @@ COMPONENT = "till"
 CANARY, LATE_TILL = "till-1", "till-5"
 TILLS = {CANARY: ZONE_A2, "till-2": ZONE_A2, "till-3": ZONE_A1, "till-4": ZONE_A1}
 
-ROLLOUT = f"{REGION_A}/tills"
+POLICY = f"{REGION_A}/tills"
 
 
 async def roll_out(stage: Stage) -> str:
     """Offers a good version, a bad one, and the next one, and cuts off a zone while it is updating."""
     region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
     for node, domain in TILLS.items():
-        _start_till(stage, node, domain)
+        await _start_till(stage, node, domain)
     await stage.until("the tills at the region", lambda: _run(region, TILLS, ""))
 
     await _offer(stage, "5.0", "good")
     ctl = souverixctl(stage, REGION_A)
     await play_line(
         stage,
-        f"{ctl} create rollout {ROLLOUT} --filter 'id = till-*' --target-version 5.0 --soak-time 1s "
+        f"{ctl} create policy {POLICY} --node-tag {COMPONENT} --version {COMPONENT}=5.0 --soak-time 1s "
         f"--wave 'canary: id = {CANARY}'",
     )
     _, first_s = await stage.until("version 5.0", lambda: _run(region, TILLS, "5.0"))
     stage.display.happened("all tills have version 5.0", first_s)
 
     await _offer(stage, "5.1", "bad")
-    await play_line(stage, f"{ctl} set rollout {ROLLOUT} --target-version 5.1 --max-failures 1")
+    await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.1")
     _, paused_s = await stage.until("the rollout pauses", lambda: _paused(region))
     stage.display.happened("the canary fell back, and the rollout paused", paused_s)
-    await play_line(stage, f"{ctl} rollout status {ROLLOUT}")
+    await play_line(stage, f"{ctl} rollout status {POLICY}")
 
     await _offer(stage, "5.2", "good")
-    # More failures are allowed, so that several nodes can be updated at the same time.
-    await play_line(stage, f"{ctl} set rollout {ROLLOUT} --target-version 5.2 --max-failures 4")
+    await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.2")
     far = [node for node, domain in TILLS.items() if domain == ZONE_A1]
     await stage.until(f"the first till of {ZONE_A1}", lambda: _begun(zone, far, "5.2"))
     stage.cut()
@@ -57,21 +57,23 @@ async def roll_out(stage: Stage) -> str:
     stage.display.happened(f"{ZONE_A1} finished alone", alone_s)
     stage.heal()
 
-    _start_till(stage, LATE_TILL, ZONE_A2)
+    await _start_till(stage, LATE_TILL, ZONE_A2)
     _, late_s = await stage.until("the late till", lambda: _run(region, [*TILLS, LATE_TILL], "5.2"))
     stage.display.happened(f"{LATE_TILL} came late, and has the newest version", late_s)
-    await play_line(stage, f"{ctl} rollout explain {ROLLOUT}")
+    await play_line(stage, f"{ctl} rollout history {POLICY}")
     return f"a bad version stopped after {duration(paused_s)} at one node; all have the next one"
 
 
-def _start_till(stage: Stage, node: str, domain: str) -> None:
+async def _start_till(stage: Stage, node: str, domain: str) -> None:
+    spec = node_pb2.NodeSpec(tags=[COMPONENT])
+    await stage.client(domain).call(
+        node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec)
+    )
     directory = stage.federation.directory / node
     directory.mkdir()
     settings = directory / "node.toml"
     settings.write_text(
         f"""\
-component_type = "{COMPONENT}"
-
 [components.{COMPONENT}]
 updater = "files"
 environment = {{ DIRECTORY = "{directory}", CHECK = "test ! -e current/bad" }}
@@ -119,7 +121,7 @@ async def _version(client: AsyncClient, node: str) -> str:
 
 
 async def _paused(client: AsyncClient) -> Seen[bool]:
-    name = f"domains/{REGION_A}/rollouts/{ROLLOUT.partition('/')[2]}"
+    name = f"domains/{REGION_A}/policies/{POLICY.partition('/')[2]}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     state = rollout_pb2.RolloutState.Name(rollout.state).removeprefix("ROLLOUT_STATE_")
     return Seen(

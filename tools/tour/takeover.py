@@ -171,7 +171,7 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
     for writer in writers:
         count = len(writer.acknowledged)
         policy = await policy_at(stage.client(REGION_A), writer.name)
-        value = int(document_of(policy.spec.configuration)["count"])
+        value = int(document_of(policy.spec.components["counter"].configuration)["count"])
         expect(value == count, f"{writer.name} is {value}; {count} writes were acknowledged")
         records = await audit_of(stage.client(REGION_A), REGION_A, writer.name)
         found = Counter(record.request_id for record in records)
@@ -184,7 +184,9 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
         level = 0
         for writer in writers:
             policy = await policy_at(stage.client(GLOBAL), writer.name)
-            level += policy.spec.configuration["count"] == len(writer.acknowledged)
+            level += policy.spec.components["counter"].configuration["count"] == len(
+                writer.acknowledged
+            )
         return Seen(f"{level}/{WRITERS} level at {GLOBAL}", True if level == WRITERS else None)
 
     _, took_s = await stage.until(f"the writes at {GLOBAL}", at_global)
@@ -221,5 +223,5 @@ async def _remove(stage: Stage, names: list[str]) -> None:
 
 def _count(number: int) -> policy_pb2.PolicySpec:
     spec = policy_pb2.PolicySpec(display_name="A counter", tags=[TAG])
-    spec.configuration["count"] = number
+    spec.components["counter"].configuration["count"] = number
     return spec

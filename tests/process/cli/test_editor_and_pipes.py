@@ -16,7 +16,7 @@ def test_a_piped_watch_prints_the_change_that_an_editor_makes(tmp_path: Path) ->
     with LocalFederation(tmp_path, PLANS) as federation:
         federation.start_all()
         ctl = Ctl.at(federation, ROOT, EDITOR="sed -i s/1.0.0/1.1.0/")
-        ctl("create", "policy", "global/base", "--target-version", "1.0.0")
+        ctl("create", "policy", "global/base", "--version", "app=1.0.0")
 
         with (
             ctl.start("get", "policies", "-w") as table,

@@ -65,7 +65,7 @@ async def test_ids_are_whole_in_every_terminal(
 ) -> None:
     nodes = [node("n" * 63), node("m" * 63)]
     for each in nodes:
-        each.actual_state.reported_version = "v" * 60
+        each.actual_state.components.add(name="app", version="v" * 60)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
     seen = await asyncio.to_thread(
         on_terminal,

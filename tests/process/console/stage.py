@@ -239,9 +239,9 @@ def _declare(stage: Stage) -> None:
         (f"{MINE}-n2", GATEWAY, "bypass"),
     ):
         stage.run(f"create relationship {source} {target} --type {kind}", REGION)
-    stage.run(f"create policy {MINE}/base --target-version souverix-rempart-1.4.7 --yes", MINE)
-    stage.run(f"create policy {HARBOUR}/outdoor --node-tag outdoor --config heater=on", HARBOUR)
-    declared = "--target-version souverix-rempart-1.5.0 --config limit=400"
+    stage.run(f"create policy {MINE}/base --version app=souverix-rempart-1.4.7 --yes", MINE)
+    stage.run(f"create policy {HARBOUR}/outdoor --node-tag outdoor --config app:heater=on", HARBOUR)
+    declared = "--version app=souverix-rempart-1.5.0 --config app:limit=400"
     stage.run(f"set desired-state {NODE} {declared}", HARBOUR)
     stage.request_enrollment(HARBOUR, "pier-1", "pier-2", "pier-3")
 
@@ -271,13 +271,13 @@ def _import_advisory(stage: Stage) -> None:
 def _write_on_both_sides(stage: Stage) -> None:
     """Makes conflicts: region and zone change the same policies while they are cut off from each other."""
     for name in CONTESTED:
-        policy = f"{HARBOUR}/{name} --node-tag {name} --config channel=1 --config band=5"
+        policy = f"{HARBOUR}/{name} --node-tag {name} --config app:channel=1 --config app:band=5"
         stage.run(f"create policy {policy} --wait-durable {REGION}", HARBOUR)
     stage.cut(HARBOUR)
     for name in CONTESTED:
-        change = f"set policy {HARBOUR}/{name} --yes --config band=5"
-        stage.run(f"{change} --config channel=36", REGION)
-        stage.run(f"{change} --config channel=11 --config power_dbm=17", HARBOUR)
+        change = f"set policy {HARBOUR}/{name} --yes --config app:band=5"
+        stage.run(f"{change} --config app:channel=36", REGION)
+        stage.run(f"{change} --config app:channel=11 --config app:power_dbm=17", HARBOUR)
     stage.heal(HARBOUR)
     request = conflict_pb2.ListConflictsRequest(domain=HARBOUR)
     clients = [stage.client(ADMIN, at) for at in (HARBOUR, REGION, TOP)]
@@ -289,7 +289,7 @@ def _write_on_both_sides(stage: Stage) -> None:
 
 def _roll_out(stage: Stage) -> None:
     """Makes a rollout that has ended, one that failures have paused, and one of the region that runs for a day."""
-    done = f"--config ntp=pool --soak-time 1ms --filter 'id = {HARBOUR}-n14'"
+    done = f"--config app:ntp=pool --soak-time 1ms --filter 'id = {HARBOUR}-n14'"
     stage.run(f"create rollout {HARBOUR}/clocks {done}", HARBOUR)
     failing = "--action 'run-script recalibrate' --max-failures 1 -l site=quay"
     stage.run(f"create rollout {HARBOUR}/recalibrate {failing}", HARBOUR)
@@ -297,7 +297,9 @@ def _roll_out(stage: Stage) -> None:
         stage.ctl(ADMIN, HARBOUR)("wait", "rollout", f"{HARBOUR}/{name}", "--for", f"state={state}")
     waves = "--wave 'first: 20%' --wave 'half: 50%' --soak-time 1d --node-timeout 2d"
     sites = "-l 'site in (harbour,mine,depot)'"
-    stage.run(f"create rollout {REGION}/codecs --config codec=opus {sites} {waves} --yes", REGION)
+    stage.run(
+        f"create rollout {REGION}/codecs --config app:codec=opus {sites} {waves} --yes", REGION
+    )
 
     def is_at_rest() -> bool:
         request = rollout_pb2.GetRolloutRequest(name=f"domains/{REGION}/rollouts/codecs")

@@ -74,10 +74,17 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None:
-    declared = ("--config", "log.level=info", "--config", "log.files=3", "--config", "port=80")
+    declared = (
+        "--config",
+        "app:log.level=info",
+        "--config",
+        "app:log.files=3",
+        "--config",
+        "app:port=80",
+    )
     running.ctl("create", "policy", f"{ZONE}/base", *declared)
     running.ctl("command", "apply-desired", FIRST, "--wait")
-    running.ctl("set", "policy", f"{ZONE}/base", "--config", "log.level=debug", *declared[2:])
+    running.ctl("set", "policy", f"{ZONE}/base", "--config", "app:log.level=debug", *declared[2:])
     running.waits_for(
         f"/nodes/{FIRST}", "configuration.log.level debug by policy base of zone why?"
     )
@@ -87,7 +94,7 @@ def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None
     assert "configuration.log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
     running.waits_for(f"/nodes/{FIRST}", "decided alone")
-    running.ctl("set", "desired-state", FIRST, "--target-version", "2.0")
+    running.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
     running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
 
 
@@ -155,7 +162,7 @@ def test_who_may_not_act_reads_why(running: Running) -> None:
 
 def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
     page = f"/domains/{TOP}/rollouts/next"
-    running.ctl("create", "rollout", f"{TOP}/next", "--target-version", "3.0")
+    running.ctl("create", "rollout", f"{TOP}/next", "--version", "app=3.0")
     running.waits_for(page, "Pause rollout")
     running.operator.do("abort-rollout", name=page.removeprefix("/"))
     running.waits_for(page, "It has ended for good")
@@ -165,9 +172,7 @@ def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
 
 def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
     name = f"domains/{TOP}/rollouts/careful"
-    running.ctl(
-        "create", "rollout", f"{TOP}/careful", "--target-version", "4.0", "--needs-approval"
-    )
+    running.ctl("create", "rollout", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
     running.waits_for(f"/{name}", '"target_version": "4.0"')
     assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
     running.ctl("delete", "rollout", f"{TOP}/careful")

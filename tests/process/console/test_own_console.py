@@ -60,8 +60,8 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         ctl = Ctl.at(federation, TOP)
         for node in ("n1", "n2"):
             ctl("create", "node", node)
-        ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
-        ctl("create", "rollout", ROLLOUT, "--target-version", "2.0")
+        ctl("create", "policy", f"{TOP}/base", "--version", "app=2.0")
+        ctl("create", "rollout", ROLLOUT, "--version", "app=2.0")
         with showing(ctl) as address:
             yield Running(federation, ctl, address)
 
@@ -170,7 +170,7 @@ def test_a_wrong_address_is_explained(running: Running) -> None:
 def test_an_open_page_shows_a_change(running: Running) -> None:
     with running.browser() as browser:
         assert "2.7" not in wait_for_update(browser, "/nodes/n1", "Desired and actual")
-        running.ctl("set", "desired-state", "n1", "--target-version", "2.7")
+        running.ctl("set", "desired-state", "n1", "--version", "app=2.7")
         wait_for_update(browser, "/nodes/n1", "2.7")
 
 

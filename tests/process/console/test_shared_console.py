@@ -90,8 +90,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
             SSL_CERT_FILE=str(operator / ROOTS_FILE),  # for the console's certificate
         )
         ctl("create", "node", "n1")
-        ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
-        ctl("create", "rollout", f"{TOP}/gateway", "--target-version", "2.0")
+        ctl("create", "policy", f"{TOP}/base", "--version", "app=2.0")
+        ctl("create", "rollout", f"{TOP}/gateway", "--version", "app=2.0")
         ctl("create", "role-binding", TOP, "--role", "domain-admin", "--member", "group:noc@corp")
         ctl("create", "role-binding", TOP, "--role", "viewer", "--member", "group:guests@corp")
         certificate = federation.certificates.leaf(TOP, Kind.CONTROLLER, "console")

@@ -23,6 +23,7 @@ from souverix.v1 import (
     policy_pb2,
     signing_key_pb2,
 )
+from tests.components import app
 from tests.process.hostile_input.conftest import ROOT, Attacked
 from tools.lab.clients import PRINCIPAL, reason_of
 from tools.lab.waiting import DEADLINE_S
@@ -225,7 +226,7 @@ def _nested(levels: int) -> struct_pb2.Struct:
             policy_pb2.CreatePolicyRequest(
                 domain=ROOT,
                 policy_id="large",
-                spec=policy_pb2.PolicySpec(configuration=_document(TOO_LARGE)),
+                spec=policy_pb2.PolicySpec(components=app(configuration=_document(TOO_LARGE))),
             ),
         ),
         (
@@ -237,7 +238,9 @@ def _nested(levels: int) -> struct_pb2.Struct:
         (
             "CreatePolicy",
             policy_pb2.CreatePolicyRequest(
-                domain=ROOT, policy_id="deep", spec=policy_pb2.PolicySpec(configuration=_nested(28))
+                domain=ROOT,
+                policy_id="deep",
+                spec=policy_pb2.PolicySpec(components=app(configuration=_nested(28))),
             ),
         ),
         (

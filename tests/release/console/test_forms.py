@@ -179,12 +179,8 @@ def test_an_edit_writes_only_what_was_changed(
     stage: Stage, hana: httpx.Client, tmp_path: Path
 ) -> None:
     (tmp_path / "secret").write_text("hunter2")
-    values = (
-        """--config a.b=1 --config 'text="1"' --config 'hosts={"x.y": 1}' --target-component db=2"""
-    )
-    others = (
-        f"--secret key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
-    )
+    values = """--config app:a.b=1 --config 'app:text="1"' --config 'app:hosts={"x.y": 1}' --version db=2"""
+    others = f"--secret app:key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
     stage.run(f"create policy {HARBOUR}/trial {values} {others}", HARBOUR)
     expected, form = spec(stage), hana.get(EDIT)
     assert "Nothing changed" in send(hana, form).text
@@ -202,7 +198,7 @@ def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx
     do(hana, CREATE, TRIAL | {"config": "a=1\nb=1"})
     preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
     deletion = hana.get(f"/do/delete-policy?name={NAME}")
-    stage.run(f"set policy {HARBOUR}/trial --config b=3 --priority 7", HARBOUR)
+    stage.run(f"set policy {HARBOUR}/trial --config app:b=3 --priority 7", HARBOUR)
     assert "has changed since you saw it" in send(hana, deletion).text
     again = send(hana, preview)
     assert (

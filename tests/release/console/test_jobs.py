@@ -264,7 +264,7 @@ def test_a_colleague_gets_access(job: Job, zone: Zone) -> None:
 
 
 def test_the_report_of_an_outage_is_read(job: Job, zone: Zone) -> None:
-    zone.run(f"create policy {HARBOUR}/fog-{zone.link} --node-tag horn --config horn=on")
+    zone.run(f"create policy {HARBOUR}/fog-{zone.link} --node-tag horn --config app:horn=on")
     job.open("While you were apart")
     job.sees(CONTESTED[0] if zone.link == "linked" else "fog-apart")
     expect(job.main).not_to_contain_text("fog-linked")

@@ -295,7 +295,7 @@ def test_a_list_tells_its_total_and_exports_as_many_rows(stage: Stage, page: str
 
 
 def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) -> None:
-    stage.run(f"create policy {MINE}/alone --node-tag none --config a=b --reason storm", MINE)
+    stage.run(f"create policy {MINE}/alone --node-tag none --config app:a=b --reason storm", MINE)
     stage.run(f"delete policy {MINE}/alone --yes", MINE)
     text = stage.person(MINE_ADMIN).read(f"/domains/{MINE}/outages")
     assert "Incomplete: the outage has not ended" in text

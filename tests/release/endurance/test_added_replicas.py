@@ -78,7 +78,7 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(
         (directory / name).write_bytes(os.urandom(200_000))
         return str(re.findall(r"sha256:\w+", ctl("create", "payload", directory / name).out)[0])
 
-    ctl("create", "policy", "global/before", "--target-version", "1")
+    ctl("create", "policy", "global/before", "--version", "app=1")
     digests = {"before": upload("before")}
     wait_until(lambda: ctl("get", "nodes").out.count(" LIVE ") == 3, "the nodes")
 

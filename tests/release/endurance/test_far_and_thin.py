@@ -222,7 +222,7 @@ def send_backlog(site: Site) -> None:
     ):
         for name in names:
             spec = policy_pb2.PolicySpec(tags=["none"])
-            spec.configuration.update({"noise": random_text(POLICY_BYTES)})
+            spec.components["app"].configuration.update({"noise": random_text(POLICY_BYTES)})
             zone.stub.CreatePolicy(
                 policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=name, spec=spec)
             )
@@ -241,7 +241,7 @@ def update_nodes(site: Site) -> None:
         *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(path.read_bytes())),
     )
-    ctl("create", "policy", f"{ROOT}/release", "--target-version", "2.0", "--yes")
+    ctl("create", "policy", f"{ROOT}/release", "--version", "app=2.0", "--yes")
     with ExitStack() as transfers:
         cuts = [
             transfers.enter_context(site.transfer(link, "reply_bytes", site.transfer_bytes))

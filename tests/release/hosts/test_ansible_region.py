@@ -95,7 +95,7 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     run("ansible-playbook -i one.yml region.yml")
     run("souverixctl pki issue user admin --authority fleet/region-a/ca --out admin")
     run(
-        f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --target-version 1"
+        f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1"
     )
 
     assert "control-1 has the log of the region" in refusal("hosts.yml --limit control-2,control-3")

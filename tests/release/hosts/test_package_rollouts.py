@@ -28,7 +28,7 @@ def test_packages_that_belong_together_fall_back_and_are_undone_together(site: S
         good = site.roll_out("good", *TO_2)
         good.reaches("COMPLETED", succeeded=1)
         assert installed() == ["2.0", "2.0"]
-        site.roll_out("bad", "--target-version", "3.0").reaches("PAUSED", failed=1)
+        site.roll_out("bad", "--version", "app=3.0").reaches("PAUSED", failed=1)
         assert installed() == ["2.0", "2.0"]
         good.undo().reaches("COMPLETED", succeeded=1)
         assert installed() == ["1.0", "1.0"]

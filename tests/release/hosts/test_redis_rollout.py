@@ -94,7 +94,7 @@ healthy_s = 0.5
         content = ("--component", "redis", "--component-version", version, "--payload", archive)
         self.top("create", "artifact", name, "--kind", "files", *content)
         terms = ("--soak-time", soak_time, "--wave", "canary: id = canary")
-        self.top("create", "rollout", name, "--target-version", version, *terms)
+        self.top("create", "rollout", name, "--version", f"app={version}", *terms)
         return Rollout(self.top, name)
 
 

@@ -151,7 +151,7 @@ def test_souverix_updates_itself_and_falls_back(
             ctl("create", "payload", path)
             create = f"create artifact {name} --kind package --component {component}"
             ctl(*shlex.split(create), "--component-version", version, "--payload", path)
-        wanted = [f"--target-component={component}={version}" for component in COMPONENTS]
+        wanted = [f"--version={component}={version}" for component in COMPONENTS]
         ctl("set", "desired-state", NODE, *wanted)
 
     def updates() -> set[tuple[str, str, str]]:

@@ -97,7 +97,7 @@ def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compos
     def ctl(*arguments: str) -> str:
         return compose("exec", "-T", "region-a-2", "souverixctl", *arguments)
 
-    made = ctl("create", "policy", "region-a/p", "--target-version=1", "--wait-durable=global")
+    made = ctl("create", "policy", "region-a/p", "--version=app=1", "--wait-durable=global")
     assert "durable at region-a, global" in made
     compose("kill", "etcd-1")
     compose("stop", "region-a-1")
@@ -107,7 +107,7 @@ def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compos
     resolve = "until getent hosts region-a-2; do sleep 1; done"
     compose("exec", "-T", "region-a-2", "sh", "-c", resolve)
     # souverixctl waits only two seconds for a leader.
-    write = "until souverixctl set policy region-a/p --target-version=2; do sleep 1; done"
+    write = "until souverixctl set policy region-a/p --version=app=2; do sleep 1; done"
     compose("exec", "-T", "region-a-2", "timeout", "120", "sh", "-c", write)
     assert "leader" in ctl("federation", "status")
 

@@ -347,9 +347,9 @@ def test_the_units_reach_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
     listing = ("souverixctl", "get", "nodes", "--filter", "keys = HARDWARE AND phase = ACTIVE")
     wait_until(lambda: "edge-7" in machine.run(*listing), "the node", 3 * DEADLINE_S)
 
-    secret, document = "correct horse battery", "/var/lib/souverix-node/config/default.json"
+    secret, document = "correct horse battery", "/var/lib/souverix-node/config/app.json"
     machine.write("/root/secret", secret)
-    machine.run("souverixctl", "set", "desired-state", "edge-7", "--secret", "a=/root/secret")
+    machine.run("souverixctl", "set", "desired-state", "edge-7", "--secret", "app:a=/root/secret")
     wait_until(lambda: secret in machine.call("cat", document).stdout, "the secret", 3 * DEADLINE_S)
     machine.run("systemctl", "stop", "souverix-node")
     assert secret in machine.run("cat", document)

@@ -61,7 +61,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(
     by_name = await ctl("command", "ping", "n1", "nodes/n2", "--text", "hi", "--server", address)
     by_domain = await ctl(
         "command", "apply-config", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
-        "--config", "log.level=debug", "--config-name", "log", "--yes", "--server", address,
+        "--config", "app:log.level=debug", "--config-name", "log", "--yes", "--server", address,
     )  # fmt: skip
     assert by_name.exit_code == by_domain.exit_code == ExitCode.OK
     assert "command c1 issued to 2 nodes" in by_name.out

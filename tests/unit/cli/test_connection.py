@@ -24,7 +24,7 @@ CREATED = policy_pb2.CreatePolicyResponse(
     policy=policy_pb2.Policy(id="p1", domain="a1", etag="e1"),
     receipt=WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "region-a"]),
 )
-CREATE = ("create", "policy", "a1/p1", "--target-version", "2.1.0")
+CREATE = ("create", "policy", "a1/p1", "--version", "app=2.1.0")
 
 
 UNUSED_ADDRESS = "127.0.0.1:1"

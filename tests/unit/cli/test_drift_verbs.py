@@ -14,6 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, reads_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -75,14 +76,16 @@ def detailed() -> node_pb2.Node:
     )  # fmt: skip
     found.drift.unknown_fields.append("target_version")
     waiver = drift_pb2.DriftWaiver(
-        field="configuration.log",
+        field="components.app.configuration.log",
         reason="debugging",
         principal="user:alice",
         expire_time=Timestamp(seconds=1_800_000_000),
     )
     found.drift.waived.add(
         waiver=waiver,
-        configuration=drift_pb2.ConfigDifference(field="log", actual=Value(bool_value=True)),
+        components=app(
+            configuration=drift_pb2.ConfigDifference(field="log", actual=Value(bool_value=True))
+        ),
     )
     return found
 
@@ -243,7 +246,7 @@ async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController)
     )
     address = await serve(controller)
     ran = await ctl("delete", "waiver", "n1", "target_version", "--server", address)
-    assert ran.out.startswith("waiver of target_version of n1 revoked")
+    assert ran.out.startswith("waiver of components.app.target_version of n1 revoked")
     (sent,) = controller.requests(node_pb2.RevokeDriftWaiverRequest)
     assert (sent.name, sent.field) == ("nodes/n1", "target_version")
 

@@ -15,6 +15,7 @@ from souverix.cli.commands.declarations import OWNER_LABEL, read_declarations
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2, receipt_pb2
+from tests.components import app, running_app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -49,7 +50,7 @@ async def test_only_fields_that_the_file_mentions_are_changed_and_null_removes_o
         priority=5,
         tags=["lab"],
         constraints={"min_battery_pct": 20, "requires_online": True},
-        configuration={"log": {"level": "debug"}, "port": 1},
+        components=app(configuration={"log": {"level": "debug"}, "port": 1}),
     )
     controller.on(policy_pb2.GetPolicyRequest, present)
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
@@ -59,13 +60,13 @@ async def test_only_fields_that_the_file_mentions_are_changed_and_null_removes_o
             version="v2",
             tags=None,
             constraints={"min_battery_pct": 30},
-            configuration={"log": {"level": "debug"}},
+            components=app(configuration={"log": {"level": "debug"}}),
         ),
     )
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     assert sorted(ran.out.splitlines()) == [
-        "    spec.configuration.port: 1 → none",
+        "    spec.components.app.configuration.port: 1 → none",
         "    spec.constraints.minBatteryPct: 20 → 30",
         '    spec.tags: ["lab"] → none',
         '    spec.version: "v1" → "v2"',
@@ -78,11 +79,11 @@ async def test_only_fields_that_the_file_mentions_are_changed_and_null_removes_o
         spec={
             "version": "v2",
             "constraints": {"min_battery_pct": 30, "requires_online": True},
-            "configuration": {"log": {"level": "debug"}},
+            "components": app(configuration={"log": {"level": "debug"}}),
         },
     )
     assert list(request.update_mask.paths) == [
-        "spec.configuration", "spec.constraints", "spec.tags", "spec.version",
+        "spec.components", "spec.constraints", "spec.tags", "spec.version",
     ]  # fmt: skip
 
 
@@ -94,8 +95,8 @@ async def test_what_get_prints_is_a_file_without_a_change(
         id="n1",
         domain="a1",
         etag="e1",
-        desired_state={"configuration": {"a": 1}, "config_hash": "sha256:1"},
-        actual_state={"reported_version": "1.0"},
+        desired_state={"components": app(configuration={"a": 1}), "config_hash": "sha256:1"},
+        actual_state={"components": running_app("1.0")},
     )
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
     address = await serve(controller)

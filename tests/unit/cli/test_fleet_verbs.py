@@ -18,6 +18,7 @@ from souverix.cli.program import program
 from souverix.cli.session import Verb
 from souverix.v1 import domain_pb2, history_pb2, node_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl, verbs_of
 
@@ -89,7 +90,7 @@ async def test_a_node_is_created_from_a_file_with_flags_on_top(
     assert sent.spec.kind == node_pb2.NODE_KIND_EDGE
     assert list(sent.spec.tags) == ["lab"]
     assert sent.spec.labels["b"] == "2"
-    assert sent.desired_state.target_version == "2.1.0"
+    assert sent.desired_state.components["app"].target_version == "2.1.0"
 
 
 async def test_a_file_that_describes_another_resource_is_refused(
@@ -132,7 +133,7 @@ async def test_a_printed_node_is_set_with_its_desired_state(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = node_pb2.Node(name="nodes/n1", id="n1", domain="a1", etag="e1", spec={"zone": "north"})
-    held.desired_state.target_version = "v1"
+    held.desired_state.components["app"].target_version = "v1"
     held.lifecycle.state = "active"
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(
@@ -241,7 +242,9 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
     held = node_pb2.Node(id="n1", etag="e1")
     held.desired_state.policy = "base"
     held.desired_state.config_hash = "sha256:00"
-    held.desired_state.configuration.update({"stir": {"mode": "observe", "level": 3}})
+    held.desired_state.components["app"].configuration.update(
+        {"stir": {"mode": "observe", "level": 3}}
+    )
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(
         node_pb2.UpdateNodeRequest,
@@ -249,15 +252,15 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
     )
     address = await serve(controller)
     ran = await ctl(
-        "set", "desired-state", "n1", "--target-version", "2.1.0", "--config", "stir.mode=enforce",
+        "set", "desired-state", "n1", "--version", "app=2.1.0", "--config", "app:stir.mode=enforce",
         "--requires-online", "--server", address,
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert sorted(sent.update_mask.paths) == [
-        "desired_state.configuration",
+        "desired_state.components",
         "desired_state.constraints.requires_online",
-        "desired_state.target_version",
+        "desired_state.components",
     ]
     assert MessageToDict(sent.node.desired_state) == {
         "targetVersion": "2.1.0",
@@ -276,13 +279,13 @@ async def test_versions_of_components_change_only_those_that_are_named(
     held.desired_state.components["agent"].configuration.update({"log": "debug"})
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE))
-    changes = ("--target-component", "agent=1.5", "--target-component", "modem=")
+    changes = ("--version", "agent=1.5", "--version", "modem=")
     ran = await ctl("set", "desired-state", "n1", *changes, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert (list(sent.update_mask.paths), sent.node.etag) == (["desired_state.components"], "e1")
     assert MessageToDict(sent.node.desired_state)["components"] == {
-        "agent": {"targetVersion": "1.5", "configuration": {"log": "debug"}},
+        "agent": {"targetVersion": "1.5", "components": app(configuration={"log": "debug"})},
         "firmware": {"targetVersion": "7"},
     }
 
@@ -292,7 +295,7 @@ async def test_a_change_of_the_document_is_repeated_if_others_write_in_between(
 ) -> None:
     monkeypatch.setattr(requests, "ATTEMPT_INTERVAL_S", 0)
     first, second = node_pb2.Node(id="n1", etag="e1"), node_pb2.Node(id="n1", etag="e2")
-    second.desired_state.configuration.update({"by": "others"})
+    second.desired_state.components["app"].configuration.update({"by": "others"})
     controller.on(
         node_pb2.GetNodeRequest,
         *(node_pb2.GetNodeResponse(node=each) for each in (first, second)),
@@ -300,12 +303,23 @@ async def test_a_change_of_the_document_is_repeated_if_others_write_in_between(
     changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     done = node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
     controller.on(node_pb2.UpdateNodeRequest, changed, done)
-    change = ("set", "desired-state", "n1", "--config", "a=1", "--server", await serve(controller))
+    change = (
+        "set",
+        "desired-state",
+        "n1",
+        "--config",
+        "app:a=1",
+        "--server",
+        await serve(controller),
+    )
     ran = await ctl(*change)
     assert ran.exit_code == ExitCode.OK, ran.err
     refused, made = controller.requests(node_pb2.UpdateNodeRequest)
     assert (refused.node.etag, made.node.etag) == ("e1", "e2")
-    assert MessageToDict(made.node.desired_state.configuration) == {"by": "others", "a": 1.0}
+    assert MessageToDict(made.node.desired_state.components["app"].configuration) == {
+        "by": "others",
+        "a": 1.0,
+    }
 
     controller.on(node_pb2.UpdateNodeRequest, changed)
     assert (await ctl(*change, "--etag", "e1")).exit_code == ExitCode.CONFLICT

@@ -11,6 +11,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
+from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -19,10 +20,10 @@ from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 def known(controller: ScriptedController) -> ScriptedController:
     """A controller that knows one node, with two events."""
     twin = node_pb2.Node(id="n1", name="nodes/n1", domain="edge-a1")
-    twin.effective_desired_state.desired_state.target_version = "1.4.7"
+    twin.effective_desired_state.desired_state.components["app"].target_version = "1.4.7"
     twin.effective_desired_state.decided_by["target_version"] = "domains/global/policies/base"
     twin.effective_desired_state.desired_state.components["agent"].target_version = "0.3"
-    twin.actual_state.reported_version = "1.4.6"
+    twin.actual_state.components.add(name="app", version="1.4.6")
     twin.drift.state = drift_pb2.DRIFT_STATE_DRIFTING
     twin.drift.version_drifts.add(desired="1.4.7", actual="1.4.6", impact="missing_security_patch")
     twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
@@ -206,7 +207,9 @@ async def test_why_shows_the_value_that_each_source_declares(
     )
     reply.value.struct_value.update({"files": 3})
     for log in ({"files": 3}, None):
-        reply.chain.add().event.document.update({"configuration": {"log": log, "port": 80}})
+        reply.chain.add().event.document.update(
+            {"components": app(configuration={"log": log, "port": 80})}
+        )
     controller.on(node_pb2.ExplainNodeRequest, reply)
     why = ("describe", "node", "n1", "--why", "configuration.log")
     ran = await ctl(*why, "--server", await serve(controller))

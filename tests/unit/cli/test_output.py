@@ -74,7 +74,9 @@ def test_a_description_shows_age_and_exact_time_and_short_words() -> None:
     twin.spec.labels["rack"] = "7"
     twin.spec.tags.extend(["lab", "edge"])
     twin.authority.term.extend([1, 3])
-    twin.desired_state.configuration.update({"stir": {"mode": "enforce", "levels": [3, 0.5]}})
+    twin.desired_state.components["app"].configuration.update(
+        {"stir": {"mode": "enforce", "levels": [3, 0.5]}}
+    )
     lines = list(describe(twin))
     assert f"as of time: 17h ago ({as_of:%Y-%m-%dT%H:%M:%SZ})" in lines
     assert "    mode: LIVE" in lines
@@ -101,7 +103,7 @@ def test_a_large_table_is_printed_in_little_time(capsys: pytest.CaptureFixture[s
 def test_a_description_leaves_out_what_is_empty() -> None:
     twin = node_pb2.Node(id="n1")
     twin.connectivity.link.SetInParent()
-    twin.desired_state.configuration.SetInParent()
+    twin.desired_state.components["app"].configuration.SetInParent()
     assert list(describe(twin)) == ["id: n1", "desired state:", "  configuration:", "    {}"]
 
 

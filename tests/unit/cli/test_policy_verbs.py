@@ -28,12 +28,12 @@ async def test_set_policy_keeps_what_flags_do_not_name(
         policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl("set", "policy", "a1/p1", "--target-version", "2", "--server", address)
+    ran = await ctl("set", "policy", "a1/p1", "--version", "app=2", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert sent.policy.name == "domains/a1/policies/p1"
     assert MessageToDict(sent.policy.spec) == {"targetVersion": "2"}
-    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.target_version"], "")
+    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.components"], "")
     assert not controller.requests(policy_pb2.GetPolicyRequest)
     nothing = await ctl("set", "policy", "a1/p1", "--server", address)
     assert nothing.exit_code == ExitCode.USAGE
@@ -49,7 +49,7 @@ async def test_what_get_printed_can_be_edited_and_set(
         etag="e1",
         spec=policy_pb2.PolicySpec(version="v1", tags=["lab"]),
     )
-    held.spec.configuration.update({"a": {"b": [1, "x", None]}})
+    held.spec.components["app"].configuration.update({"a": {"b": [1, "x", None]}})
     controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
     controller.on(
         policy_pb2.UpdatePolicyRequest,

@@ -34,7 +34,7 @@ def node_with(key: reconnect_pb2.EncryptionKey | None) -> node_pb2.GetNodeRespon
     node.agent_key.key_id = "signs"
     if key is not None:
         node.agent_key.encryption_key.CopyFrom(key)
-    node.desired_state.configuration.update({"db": {"user": "gw"}})
+    node.desired_state.components["app"].configuration.update({"db": {"user": "gw"}})
     return node_pb2.GetNodeResponse(node=node)
 
 
@@ -57,13 +57,13 @@ async def test_a_secret_from_a_file_is_added_to_the_present_document(
     serve: Serve, known: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "password").write_text("correct horse\n")
-    given = ("--secret", f"db.password={tmp_path / 'password'}", "--server", await serve(known))
+    given = ("--secret", f"app:db.password={tmp_path / 'password'}", "--server", await serve(known))
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "confirmed by nobody, because there is no TLS" in ran.err
     [request] = known.requests(node_pb2.UpdateNodeRequest)
     assert "correct horse" not in str(request)
-    sent = in_clear(request.node.desired_state.configuration)
+    sent = in_clear(request.node.desired_state.components["app"].configuration)
     assert sent == {"db": {"user": "gw", "password": "correct horse"}}
 
 
@@ -78,7 +78,7 @@ async def test_a_marked_value_in_a_document_is_encrypted(
     [declared] = known.requests(node_pb2.UpdateNodeRequest)
     [issued] = known.requests(command_pb2.IssueCommandRequest)
     for sent in (
-        declared.node.desired_state.configuration, issued.action.apply_config.document
+        declared.node.desired_state.components["app"].configuration, issued.action.apply_config.document
     ):  # fmt: skip
         assert "0123" not in str(sent)
         assert in_clear(sent) == {"users": [{"name": "a", "key": "0123"}]}
@@ -102,7 +102,12 @@ async def test_a_node_without_a_key_gets_no_secret(
 ) -> None:
     controller.on(node_pb2.GetNodeRequest, node_with(None))
     (tmp_path / "password").write_text("correct horse")
-    given = ("--secret", f"password={tmp_path / 'password'}", "--server", await serve(controller))
+    given = (
+        "--secret",
+        f"app:password={tmp_path / 'password'}",
+        "--server",
+        await serve(controller),
+    )
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.USAGE
     assert "node n1 has no key for secrets yet" in ran.err

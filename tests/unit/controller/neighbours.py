@@ -32,6 +32,7 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
+from tests.components import app, running_app
 from tests.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
@@ -210,11 +211,11 @@ class Neighbours:
 
     async def _report(self, at: str, domain: str, node: str, versions: Iterable[str]) -> None:
         for version in versions:
-            reported = node_pb2.ActualState(reported_version=version)
+            reported = node_pb2.ActualState(components=running_app(version))
             await self.write(at, Key(domain, f"nodes/{node}", ACTUAL_STATE), reported)
 
     async def fill_zone_b(self) -> None:
-        marked = {"configuration": {"password": MARK}}
+        marked = {"components": app(configuration={"password": MARK})}
         for domain in ("staging", SECRET_DOMAIN):
             spec = {"parent": "zone-b", "display_name": MARK}
             await self.as_root("zone-b", "CreateDomain", domain_id=domain, spec=spec)
@@ -266,10 +267,12 @@ class Neighbours:
             "pin": {
                 "tags": ["pinned"],
                 "enforced": True,
-                "target_version": PINNED_VERSION,
-                "configuration": {"tls": "on"},
+                "components": app(PINNED_VERSION, {"tls": "on"}),
             },
-            "core": {"tags": ["core"], "configuration": {"password": MARK_OF_GLOBAL}},
+            "core": {
+                "tags": ["core"],
+                "components": app(configuration={"password": MARK_OF_GLOBAL}),
+            },
         }
         for name, spec in policies.items():
             await self.as_root("global", "CreatePolicy", domain="global", policy_id=name, spec=spec)

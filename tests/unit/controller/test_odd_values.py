@@ -119,7 +119,7 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
     served: tuple[Operated, Console], odd: Odd
 ) -> None:
     operated, console = served
-    await operated.done("set", "desired-state", "odd", "--target-version", "1", "--config", "x=1")
+    await operated.done("set", "desired-state", "odd", "--version", "app=1", "--config", "app:x=1")
     for aspect in ASPECTS:
         await operated.write(
             "nodes/odd", aspect_named(aspect), fill(getattr(event_pb2.Event(), aspect), odd)

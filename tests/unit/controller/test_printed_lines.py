@@ -20,6 +20,7 @@ from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
+from tests.components import running_app
 from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
@@ -51,13 +52,13 @@ async def trouble(operated: Operated) -> None:
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     link.since.CopyFrom(timestamp(1))
     await operated.write("nodes/away", "link_state", link)
-    hot = node_pb2.ActualState(reported_version="1.0.0")
+    hot = node_pb2.ActualState(components=running_app("1.0.0"))
     hot.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
     await operated.write("nodes/hot", "actual_state", hot)
     await operated.write(
-        "nodes/old", "actual_state", node_pb2.ActualState(reported_version="1.0.0")
+        "nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0"))
     )
-    await operated.done("set", "desired-state", "old", "--target-version", "2.0.0")
+    await operated.done("set", "desired-state", "old", "--version", "app=2.0.0")
     incident = reconnect_pb2.ReturnIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
     )
@@ -103,11 +104,11 @@ async def test_the_whole_federation_is_shown_to_who_may_see_a_part(operated: Ope
 MISTYPED = [
     "get drift egde-a1", "get nodes --domain egde-a1", "get node n0", "get domain egde-a1", "get authority egde-a1",
     "get overview egde-a1", "get attention --domain egde-a1", "get policies --domain egde-a1",
-    "describe node n0 --why mode", "create policy egde-a1/base --target-version 1", "create node n9 --domain egde-a1",
+    "describe node n0 --why mode", "create policy egde-a1/base --version app=1", "create node n9 --domain egde-a1",
     f"set placement n0 --domain {ZONE}", "create domain cell-1 --parent egde-a1", "command ping n0",
     "command ping --domain egde-a1", "create role-binding egde-a1 --role viewer --member user:eve",
     "create token egde-a1", "describe attestation-policy egde-a1",
-    "create waiver n0 target_version --reason x --duration 1d",
+    "create waiver n0 components.app.target_version --reason x --duration 1d",
 ]  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import controller_pb2, node_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
@@ -78,7 +79,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
     """Returns a run at the region that was signed with an old key, before the region knew about the new one."""
     old = tree.zone.signer
     event = event_pb2.Event(
-        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(target_version="late")
+        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("late"))
     ).SerializeToString()
     stream = stream_of(tree.zone, Lane.STATE)
     run = event_pb2.Run(

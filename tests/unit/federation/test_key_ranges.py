@@ -20,6 +20,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import (
     ROOT,
     MemoryController,
@@ -126,7 +127,7 @@ def test_events_under_a_key_that_is_not_known_yet_wait_for_its_succession(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.rotate_key()
-    body = node_pb2.ActualState(reported_version="v1")
+    body = node_pb2.ActualState(components=running_app("v1"))
     region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
     [state_run] = own_runs(region, Lane.STATE)
     stream = stream_from_message(state_run.stream)
@@ -165,7 +166,7 @@ def test_what_an_old_key_sealed_above_its_end_is_undone_when_the_end_becomes_kno
     root.receive_from(region)
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     event = event_pb2.Event(
-        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(target_version="evil")
+        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("evil"))
     ).SerializeToString()
     forgery = event_pb2.Run(
         stream=stream_pb2.StreamId(

@@ -13,9 +13,10 @@ from federation.writes.moves import Phase
 from souverix.internal.v1.facts_pb2 import KeyGrant, Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1.node_pb2 import ActualState
+from tests.components import running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
-NODE, REPORT = "nodes/n1", ActualState(reported_version="1.0")
+NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 
 
 class Site:

@@ -10,6 +10,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.sync.pacing import BURST, holds_only_reports
 from souverix.v1 import node_pb2
+from tests.components import running_app
 from tests.federation_fixture import MemoryController
 from tests.unit.federation.session_wire import Side, connected, exchange, write_node
 
@@ -18,7 +19,7 @@ REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 
 
 def report(below: Side, above: Side) -> None:
-    state = node_pb2.ActualState(reported_version=f"1.{len(below.controller.commits)}")
+    state = node_pb2.ActualState(components=running_app(f"1.{len(below.controller.commits)}"))
     below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
     below.carry_out(below.session.advanced(below.now_ms, only_reports=True))
     exchange(below, above)

@@ -19,6 +19,7 @@ from federation.writes.placement import (
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 NODE = "nodes/n1"
@@ -47,7 +48,7 @@ def create(proposal: Proposal) -> None:
         ("existence", facts_pb2.Existence(exists=True)),
         ("placement", facts_pb2.Placement(domain=OLD, epoch=1)),
         ("node_spec", node_pb2.NodeSpec(display_name="one")),
-        ("desired_state", node_pb2.DesiredState(target_version="v1")),
+        ("desired_state", node_pb2.DesiredState(components=app("v1"))),
     ):
         proposal.write(
             OLD, NODE, ASPECTS[aspect], body, principal="user:alice", request_id=f"create-{aspect}"
@@ -60,7 +61,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
             domain,
             NODE,
             DESIRED_STATE,
-            node_pb2.DesiredState(target_version=version),
+            node_pb2.DesiredState(components=app(version)),
             principal="user:bob",
             request_id=f"set-{version}",
         )
@@ -69,7 +70,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     siblings = controller.state.siblings(Key(domain, NODE, DESIRED_STATE))
-    return {write.body().target_version for write in siblings}
+    return {write.body().components["app"].target_version for write in siblings}
 
 
 def test_common_ancestor_is_the_nearest_domain_that_holds_both() -> None:

@@ -26,6 +26,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tests.federation_store import contents
 
@@ -35,8 +36,8 @@ ZONE = "zone"
 BODIES: dict[Aspect, Sequence[Any]] = {
     POLICY: [policy_pb2.PolicySpec(version=v) for v in "ab"],
     EXISTENCE: [facts_pb2.Existence(exists=exists) for exists in (True, False)],
-    DESIRED_STATE: [node_pb2.DesiredState(target_version=v) for v in "ab"],
-    ACTUAL_STATE: [node_pb2.ActualState(reported_version=v) for v in "ab"],
+    DESIRED_STATE: [node_pb2.DesiredState(components=app(v)) for v in "ab"],
+    ACTUAL_STATE: [node_pb2.ActualState(components=running_app(v)) for v in "ab"],
     LIFECYCLE: [lifecycle_pb2.LifecycleState(reason=v) for v in "ab"],
     AUDIT: [audit_pb2.AuditRecord(action=v) for v in "ab"],
 }
@@ -170,7 +171,7 @@ def test_any_history_gives_the_same_state_and_the_same_changes_on_both_paths(
 def test_a_key_that_a_run_changes_many_times_is_reported_once() -> None:
     root = root_controller()
     key = Key(ROOT, "nodes/n1", ACTUAL_STATE)
-    bodies = [node_pb2.ActualState(reported_version=str(number)) for number in range(10)]
+    bodies = [node_pb2.ActualState(components=running_app(str(number))) for number in range(10)]
     writes = root.submit(lambda p: [p.write(*key, body, principal="node:n1") for body in bodies])
     assert root.last_applied is not None
     assert root.last_applied.keys == [key]

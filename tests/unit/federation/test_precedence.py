@@ -18,6 +18,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
+from tests.components import app
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tests.federation_store import MemoryStore
 
@@ -149,7 +150,7 @@ def set_version(place: MemoryController, domain: str, version: str, **claims: An
             domain,
             NODE,
             DESIRED_STATE,
-            node_pb2.DesiredState(target_version=version),
+            node_pb2.DesiredState(components=app(version)),
             principal="user:test",
             **claims,
         )
@@ -180,7 +181,7 @@ def version_at(place: MemoryController, domain: str) -> str:
     """The target version that counts."""
     winner = place.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
-    return str(winner.body().target_version)
+    return str(winner.body().components["app"].target_version)
 
 
 @pytest.mark.parametrize("transferred", [False, True])

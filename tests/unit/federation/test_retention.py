@@ -16,6 +16,7 @@ from federation.sync.fork_search import PeerPosition, holds
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
+from tests.components import app_state, running_app
 from tests.federation_fixture import MemoryController, controller_below, read_on
 from tests.unit.federation.session_wire import connected
 
@@ -25,7 +26,7 @@ DAY_MS = 86_400_000
 def report(controller: MemoryController, version: str, node: str = "n1") -> Write:
     """Writes a report of a node, one day after the last one."""
     controller.now_ms += DAY_MS
-    state = node_pb2.ActualState(reported_version=version)
+    state = node_pb2.ActualState(components=running_app(version))
     domain = controller.identity.domain
     return controller.submit(
         lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, state, principal="node:n1")
@@ -53,7 +54,7 @@ def versions_in(controller: MemoryController) -> list[str]:
         for run in commit.runs
         for raw in run.events
     ]
-    return [e.actual_state.reported_version for e in events if e.HasField("actual_state")]
+    return [app_state(e.actual_state).version for e in events if e.HasField("actual_state")]
 
 
 def view(state: State) -> dict[Key, tuple[bytes, ...]]:

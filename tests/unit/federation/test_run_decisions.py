@@ -37,7 +37,7 @@ def test_an_accepted_run_takes_effect_everywhere_though_its_key_had_ended(tree: 
     for state in (tree.region.state, observer.state):
         winner = state.winner(DESIRED)
         assert winner is not None
-        assert winner.body().target_version == "late"
+        assert winner.body().components["app"].target_version == "late"
         assert not state.blocked
     assert contents(observer.replayed()) == contents(observer.state)
 

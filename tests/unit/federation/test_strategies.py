@@ -13,6 +13,7 @@ from federation.writes.placement import carry_late_writes, move_node
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
+from tests.components import app
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
@@ -45,7 +46,7 @@ class Fleet:
         for writer in writers:
             for each in self.all:
                 each.now_ms += 1000
-            body = node_pb2.DesiredState(target_version=writer.name)
+            body = node_pb2.DesiredState(components=app(writer.name))
             in_place = not writer.state.authority.is_decided_by(writer.name, domain)
             writer.submit(
                 lambda p, body=body, in_place=in_place: p.write(  # type: ignore[misc]
@@ -72,7 +73,7 @@ class Fleet:
             assert winner is not None
             reason = win_reason_of(conflict_values(key, state.siblings(key), state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
-            found.add((winner.body().target_version, why))
+            found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
         return agreed
 

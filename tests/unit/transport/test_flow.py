@@ -15,6 +15,7 @@ from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Repo
 from souverix.transport.flow import LARGEST_BYTES, SLACK_BYTES, Flow, new_reassembler, resumption_of
 from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
+from tests.components import running_app
 
 MAX_BYTES = 200_000
 
@@ -98,7 +99,7 @@ def test_a_frame_that_is_cut_again_and_again_is_sent_once() -> None:
 
 def test_a_report_that_was_cut_off_is_continued_in_a_replay() -> None:
     peers = Peers(ConnectRequest)
-    report = Report(sequence=7, actual_state={"reported_version": noise(60_000)})
+    report = Report(sequence=7, actual_state={"components": running_app(noise(60_000))})
     parts = peers.carry(ConnectRequest(report=report))
     assert [next(parts) for _ in range(3)] == [None] * 3
     peers.connect()

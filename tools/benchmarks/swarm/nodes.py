@@ -101,16 +101,15 @@ def _serial(number: int) -> str:
 
 @cache
 def _desired_state(which: int) -> node_pb2.DesiredState:
-    desired = node_pb2.DesiredState(
-        target_version=f"1.4.{7 + which % 2}", config_name=f"config-v2.{which}"
-    )
+    desired = node_pb2.ComponentSpec(target_version=f"1.4.{7 + which % 2}")
     upstreams = [f"10.{which}.0.1:5060", f"10.{which}.0.2:5060"]
     desired.configuration.update({"upstreams": upstreams, "limit": 400 + 50 * which})
-    return desired
+    return node_pb2.DesiredState(components={"gateway": desired})
 
 
 def _state(number: int) -> node_pb2.ActualState:
-    desired, chance = _desired_state(number % DECLARATIONS), random.Random(number)
+    desired = _desired_state(number % DECLARATIONS).components["gateway"]
+    chance = random.Random(number)
     config_hash = configuration_hash(desired.configuration)
     applied_us = time.time_ns() // 1000 - chance.randrange(_MONTH_US)
     update = node_pb2.ComponentUpdate(
@@ -125,14 +124,11 @@ def _state(number: int) -> node_pb2.ActualState:
         name="gateway",
         version=desired.target_version,
         config_hash=config_hash,
+        configuration=desired.configuration,
         health=node_pb2.RUNTIME_HEALTH_OK,
         updates=[update],
     )
     return node_pb2.ActualState(
-        reported_version=desired.target_version,
-        configuration=desired.configuration,
-        config_name=desired.config_name,
-        config_hash=config_hash,
         runtime={"health": node_pb2.RUNTIME_HEALTH_OK},
         last_applied_time=update.update_time,
         components=[component],

@@ -23,6 +23,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_UNPROVED_TPM
+from tests.components import running_app
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
@@ -50,7 +51,7 @@ async def test_reports_that_an_earlier_copy_left_at_a_relay_are_not_taken(site: 
         lambda p: p.write(DOMAIN, "nodes/n1", LINK_STATE, behind, principal="user:test")
     )
     batch = batch_of(
-        "n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"reported_version": "v1"})
+        "n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"components": running_app("v1")})
     )
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:

@@ -32,6 +32,7 @@ from controller.auth.bindings import Principal
 from controller.auth.methods import READ_METHODS, method_of
 from controller.auth.roles import Role
 from souverix.v1 import rollout_pb2
+from tests.components import app
 from tests.release.fuzzing.isolation.guesses import (
     FOREIGN_DIGESTS,
     FOREIGN_DOMAINS,
@@ -103,9 +104,14 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
 
 #: Rollouts that try to get past the enforced policy, by their ids.
 LAYERS: dict[str, dict[str, Any]] = {
-    "version": {"target": {"target_version": "2"}},
-    "null": {"target": {"configuration": {"tls": None}}},
-    "whole": {"target": {"configuration": {}, "configuration_mode": "CONFIGURATION_MODE_REPLACE"}},
+    "version": {"target": {"components": app("2")}},
+    "null": {"target": {"components": app(configuration={"tls": None})}},
+    "whole": {
+        "target": {
+            "components": app(configuration={}),
+            "configuration_mode": "CONFIGURATION_MODE_REPLACE",
+        }
+    },
     "bundle": {"target": {"policy": "one"}},
     "back": {"undoes": "domains/zone-a/rollouts/version"},
 }
@@ -171,7 +177,7 @@ class HostileZone(RuleBasedStateMachine):
     def read_a_node(self, who: str, at: str, node: str, seed: int) -> None:
         name = f"nodes/{node}"
         self._try(who, at, "GetNode", name=name)
-        self._try(who, at, "ExplainNode", name=name, field="configuration")
+        self._try(who, at, "ExplainNode", name=name, field="components.app.configuration")
         self._try(who, at, "PreviewNode", name=name)
         request = request_for("ListNodeEvents", {"name": name, "page_size": 1})
         self._turn_pages(who, at, "ListNodeEvents", request, random.Random(seed))
@@ -252,7 +258,7 @@ class HostileZone(RuleBasedStateMachine):
 
     @rule(who=writers, at=own_places, node=st.sampled_from(OWN_NODES))
     def install_by_batch(self, who: str, at: str, node: str) -> None:
-        changed = {"name": f"nodes/{node}", "desired_state": {"target_version": "2"}}
+        changed = {"name": f"nodes/{node}", "desired_state": {"components": app("2")}}
         self._try(who, at, "BatchUpdateNodes", items=[{"node": changed}])
 
     @rule(
@@ -264,14 +270,14 @@ class HostileZone(RuleBasedStateMachine):
     def lay_and_rewrite(self, at: str, node: str, way: str, mode: int) -> None:
         spec = LAYERS[way]
         self._try("admin", at, "CreateRollout", domain="zone-a", rollout_id=way, spec=spec)
-        state = {"configuration": {"tls": None}, "configuration_mode": mode}
+        state = {"components": app(configuration={"tls": None}), "configuration_mode": mode}
         changed = {"name": f"nodes/{node}", "desired_state": state}
         renewed = ["target_version", "configuration"]
         self._try("admin", at, "UpdateNode", node=changed, renewed_fields=renewed)
 
     @rule(at=own_places, rollout=st.sampled_from(IDS), clears=st.booleans())
     def approve_alone(self, at: str, rollout: str, clears: bool) -> None:
-        spec = {"target": {"configuration": {"a": 1}}, "needs_approval": True}
+        spec = {"target": {"components": app(configuration={"a": 1})}, "needs_approval": True}
         name = f"domains/zone-a/rollouts/guarded-{rollout}"
         self._try(
             "admin",
@@ -333,11 +339,11 @@ class HostileZone(RuleBasedStateMachine):
         subtree = {"domain": "zone-a", "include_subtree": True}
         for node in ask("ListNodes", **subtree).nodes:
             effective = ask("GetNode", name=node.name).node.effective_desired_state
-            version = effective.desired_state.target_version
+            version = effective.desired_state.components["app"].target_version
             if node.id == "pinned":
                 held_back = [each.version for each in effective.held_back]
                 assert PINNED_VERSION in (version, *held_back), "a node left the enforced policy"
-                document = dict(effective.desired_state.configuration)
+                document = dict(effective.desired_state.components["app"].configuration)
                 assert document.get("tls") == "on", "a node lost an enforced key"
             # The zone has only one admin, so nothing is ever approved.
             if self._demand == "approval":

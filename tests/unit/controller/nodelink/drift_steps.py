@@ -8,6 +8,7 @@ from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, policy_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 
@@ -23,9 +24,9 @@ async def correct(
 
 async def declare_version(controller: Controller, version: str, **configuration: Any) -> None:
     """Writes the root's policy."""
-    spec = policy_pb2.PolicySpec(version=f"policy-{version}", target_version=version)
+    spec = policy_pb2.PolicySpec(version=f"policy-{version}", components=app(version))
     if configuration:
-        spec.configuration.update(configuration)
+        spec.components["app"].configuration.update(configuration)
     existence = facts_pb2.Existence(exists=True)
     await write(controller, "policies/base", existence=existence, policy=spec)
 

@@ -22,6 +22,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import node_pb2
+from tests.components import running_app
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S
@@ -105,7 +106,9 @@ class ScriptedAgent:
         await self.say(report=nodelink_pb2.Report(sequence=sequence, **body))
 
     async def report_version(self, sequence: int, version: str) -> None:
-        await self.report(sequence, actual_state=node_pb2.ActualState(reported_version=version))
+        await self.report(
+            sequence, actual_state=node_pb2.ActualState(components=running_app(version))
+        )
 
     async def hear(self, kind: str = "") -> Any:
         """Returns the next frame, or the next one of `kind`."""
@@ -265,5 +268,5 @@ class ScriptedRelay:
 
 
 def report(sequence: int, version: str) -> nodelink_pb2.Report:
-    state = node_pb2.ActualState(reported_version=version)
+    state = node_pb2.ActualState(components=running_app(version))
     return nodelink_pb2.Report(sequence=sequence, actual_state=state)

@@ -226,7 +226,7 @@ async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Control
     agent = ScriptedAgent(served)
     await agent.greet(oldest_report=1, backlog_reports=1)
     report = nodelink_pb2.Report()
-    report.actual_state.reported_version = "1.0"
+    report.actual_state.components.add(name="app", version="1.0")
     await agent.replay(1, report)
     kinds: list[str] = []
     while not kinds or kinds[-1] != "attestation_challenge":

@@ -19,6 +19,7 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.agent.v1.nodelink_pb2 import Report
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
+from tests.components import app_state, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, recorded_of
 from tests.unit.controller.harness import Controller
@@ -122,15 +123,15 @@ async def test_an_event_beyond_the_limits_of_events_is_not_written(
 async def test_invalid_values_do_not_reach_the_log(
     served: Controller, send: Callable[..., Any]
 ) -> None:
-    state = node_pb2.ActualState(reported_version="1")
+    state = node_pb2.ActualState(components=running_app("1"))
     state.report_time.seconds = 10**12
-    state.configuration.update({"level": math.nan, "port": 1})
+    state.components["app"].configuration.update({"level": math.nan, "port": 1})
     await send(served, [Report(sequence=1, actual_state=state)])
     write = served.replica.state.winner(Key(ROOT, "nodes/n1", ACTUAL_STATE))
     assert write is not None
     stored = write.event().actual_state
-    assert (stored.reported_version, stored.HasField("report_time")) == ("1", False)
-    assert dict(stored.configuration.items()) == {"level": None, "port": 1}
+    assert (app_state(stored).version, stored.HasField("report_time")) == ("1", False)
+    assert dict(stored.components["app"].configuration.items()) == {"level": None, "port": 1}
     assert counts(served).repaired == 1
 
 
@@ -218,11 +219,11 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
     async with Directory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as served:
         await served.create_node("n1")
         states = [
-            node_pb2.ActualState(reported_version=version, config_name="x" * 60_000)
+            node_pb2.ActualState(components=running_app(version), config_name="x" * 60_000)
             for version in "123"
         ]
         await replayed(served, [Report(sequence=1, actual_state=each) for each in states])
-        assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "3"
+        assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
         assert counts(served).over_budget == 1
 
 

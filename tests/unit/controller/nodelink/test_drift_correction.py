@@ -14,6 +14,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -51,17 +52,17 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     agent = ScriptedAgent(served)
     await agent.greet()
     first = await desired(agent)
-    assert (first.target_version, first.policy, first.policy_version) == (
+    assert (first.components["app"].target_version, first.policy, first.policy_version) == (
         "1.0.0",
         "base",
         "policy-1.0.0",
     )
     assert first.document["log"] == "info"
     await declare_version(served, "2.0.0", log="info")
-    assert (await desired(agent)).target_version == "2.0.0"
-    own = node_pb2.DesiredState(target_version="2.1.0")
+    assert (await desired(agent)).components["app"].target_version == "2.0.0"
+    own = node_pb2.DesiredState(components=app("2.1.0"))
     await write(served, "nodes/n1", desired_state=own)
-    assert (await desired(agent)).target_version == "2.1.0"
+    assert (await desired(agent)).components["app"].target_version == "2.1.0"
     await write(served, "policies/base", existence=facts_pb2.Existence(exists=False))
     assert await desired(agent) == action_pb2.ResolvedConfig(target_version="2.1.0")
 
@@ -99,7 +100,7 @@ async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: 
     while heard[-1].WhichOneof("kind") != "desired_state":
         heard.append(await back.hear())
     assert "lock_released" in [frame.WhichOneof("kind") for frame in heard]
-    assert heard[-1].desired_state.target_version == "2.0.0"
+    assert heard[-1].desired_state.components["app"].target_version == "2.0.0"
 
 
 async def test_nodes_of_a_domain_that_only_reports_drift_get_nothing(served: Controller) -> None:
@@ -151,7 +152,7 @@ async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
     await move(served, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
     assert await desired(agent) == action_pb2.ResolvedConfig()
     await move(served, Trigger.LEAVE_MAINTENANCE)
-    assert (await desired(agent)).target_version == "1.0.0"
+    assert (await desired(agent)).components["app"].target_version == "1.0.0"
     await move(served, Trigger.QUARANTINE, exit_condition="new seal")
     assert await desired(agent) == action_pb2.ResolvedConfig()
     await declare_version(served, "2.0.0")
@@ -171,7 +172,7 @@ async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze
     spec = domain_pb2.DomainSpec(drift_correction=CORRECT, freezes=[freeze])
     await write(served, f"domains/{ROOT}", domain_spec=spec)
     assert await desired(agent) == action_pb2.ResolvedConfig()
-    assert (await desired(agent)).target_version == "1.0.0"
+    assert (await desired(agent)).components["app"].target_version == "1.0.0"
 
 
 async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: Controller) -> None:
@@ -184,7 +185,7 @@ async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: C
     below, apart = ScriptedAgent(served, "n-zone-a"), ScriptedAgent(served, "n-zone-b")
     await below.greet()
     await apart.greet()
-    assert (await desired(below)).target_version == "1.0.0"
+    assert (await desired(below)).components["app"].target_version == "1.0.0"
     assert await apart.hears_nothing_for(QUIET_S)
 
 
@@ -195,7 +196,7 @@ async def test_a_node_behind_a_relay_gets_its_desired_state(
     await declare_version(served, "1.0.0")
     await relay.bring(0, "n1")
     frame = (await relay.hear_node(0)).response
-    assert frame.desired_state.target_version == "1.0.0"
+    assert frame.desired_state.components["app"].target_version == "1.0.0"
 
 
 async def test_the_next_leader_sends_what_is_desired(directory: Directory) -> None:
@@ -206,4 +207,4 @@ async def test_the_next_leader_sends_what_is_desired(directory: Directory) -> No
     async with directory.served() as second:
         agent = ScriptedAgent(second)
         await agent.greet()
-        assert (await desired(agent)).target_version == "1.0.0"
+        assert (await desired(agent)).components["app"].target_version == "1.0.0"

@@ -11,6 +11,7 @@ from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
@@ -65,7 +66,9 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
     await declare_artifact(served, "2.0", CHANGED)
     await declare_version(served, "2.0")
     await correct(served)
-    assert (await agent.hear("desired_state")).desired_state.target_version == "2.0"
+    assert (await agent.hear("desired_state")).desired_state.components[
+        "app"
+    ].target_version == "2.0"
     (update,) = baseline(served).updates
     assert (update.version, update.artifact) == ("2.0", f"domains/{ROOT}/artifacts/v2")
     await attest(served, agent, CHANGED)
@@ -118,7 +121,7 @@ async def test_a_version_that_nobody_desires_is_not_accepted(served: Controller)
 async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
-    await write(served, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="2.0"))
+    await write(served, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("2.0")))
     await attest(served, agent, CHANGED)
     assert state_of(served) == FAILED
     await declare_artifact(served, "2.0", CHANGED)

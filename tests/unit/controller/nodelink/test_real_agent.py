@@ -13,6 +13,7 @@ from controller.nodelink.link import Link
 from controller.nodelink.reports import chunks_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from tests.components import app_state
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import (
     AT_MOST_ONCE,
@@ -51,7 +52,7 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
         config = await issue(served, NODE, action=apply)
         await reached(served, config.name, SUCCEEDED, NODE)
-        await until(lambda: fact(served, "actual_state").configuration == document)
+        await until(lambda: app_state(fact(served, "actual_state")).configuration == document)
         assert (await read(served, config.name)).done
         await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 

@@ -10,6 +10,7 @@ from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
+from tests.components import app_state
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
@@ -25,11 +26,11 @@ async def test_a_deposit_is_durable_without_its_node(
     for _ in range(2):
         ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v2"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
     assert len(served.host.node_links.links) == 0
     ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v3"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
 
 

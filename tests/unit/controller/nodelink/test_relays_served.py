@@ -16,6 +16,7 @@ from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
+from tests.components import app_state
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import link_state, recorded_of
 from tests.unit.controller.harness import Controller
@@ -85,7 +86,7 @@ async def test_reports_through_a_relay_are_durable_once(
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v3"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
     again = await relay.bring(0, "n1")

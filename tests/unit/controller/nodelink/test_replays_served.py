@@ -9,6 +9,7 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
+from tests.components import running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -23,7 +24,7 @@ QUARANTINED = reconnect_pb2.SESSION_STATE_QUARANTINED
 
 def reports(count: int) -> list[nodelink_pb2.Report]:
     return [
-        nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version=f"v{number}"))
+        nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app(f"v{number}")))
         for number in range(count)
     ]
 

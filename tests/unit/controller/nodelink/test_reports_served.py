@@ -22,6 +22,7 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
+from tests.components import app_state
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -36,7 +37,7 @@ CHUNKS = (b"debian packages", b"python packages")
 
 def version_of(controller: Controller) -> str:
     body = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
-    return str(body.reported_version) if body is not None else ""
+    return str(app_state(body).version) if body is not None else ""
 
 
 async def linked(controller: Controller, source: str = "s1") -> tuple[ScriptedAgent, Any]:
@@ -52,7 +53,7 @@ async def test_reports_become_events_and_are_acknowledged_then(served: Controlle
     while acknowledged < 2:
         acknowledged = (await agent.hear("report_ack")).report_ack.sequence
     state = served.body(ROOT, "nodes/n1", ACTUAL_STATE)
-    assert state.reported_version == "1.0"
+    assert app_state(state).version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
     assert served.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
     assert highest_report(served.replica.state, ROOT, "n1", "s1") == 2

@@ -15,6 +15,7 @@ from federation.events.identifiers import Key
 from souverix.agent.v1.nodelink_pb2 import AgentGoodbye, Report
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import observation_pb2
+from tests.components import app_state
 from tests.examples import seeds
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
@@ -164,7 +165,7 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
             events = await reported(controller)
     found = defaultdict(list)
     for _, event in events:
-        text = event.local_event.text or event.actual_state.reported_version
+        text = event.local_event.text or app_state(event.actual_state).version
         found[event.subject].append((event.report_sequence, text))
     assert len(events) == sum(map(len, made.values()))
     commits = len({offset for offset, _ in events})

@@ -14,6 +14,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
+from tests.components import app_state, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of
 from tests.unit.controller.harness import Controller
@@ -34,7 +35,7 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 
 def report_of(version: str, sequence: int = 1) -> nodelink_pb2.ConnectRequest:
-    state = node_pb2.ActualState(reported_version=version)
+    state = node_pb2.ActualState(components=running_app(version))
     return nodelink_pb2.ConnectRequest(
         report=nodelink_pb2.Report(sequence=sequence, actual_state=state)
     )
@@ -55,7 +56,7 @@ async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_i
     assert welcome.signed
     await relay.request(0, signed=signed(report_of("v1"), welcome.session_token))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
@@ -76,7 +77,7 @@ async def test_a_signed_frame_that_comes_again_is_passed_over(
         await relay.request(0, signed=signed(frame, token))
     await relay.request(0, signed=signed(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(

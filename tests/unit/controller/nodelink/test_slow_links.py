@@ -30,6 +30,7 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import command_pb2, connectivity_pb2
+from tests.components import app_state
 from tests.federation_fixture import ROOT
 from tests.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
@@ -138,7 +139,9 @@ class Site:
         await self.until(has_succeeded, cut_every_s)
 
     def reported_text(self, node: str) -> Any:
-        return dict(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE).configuration).get("text")
+        return dict(
+            app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration
+        ).get("text")
 
     def inventory(self, node: str) -> Any:
         return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
@@ -175,7 +178,7 @@ async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
 ) -> None:
     async with site_with(tmp_path, place, speed) as site:
         large = state_report("large")
-        large.actual_state.configuration.update({"text": noise(130_000, 1)})
+        app_state(large.actual_state).configuration.update({"text": noise(130_000, 1)})
         reports = (*(state_report(noise(60, n)) for n in range(50)), large)
         site.start_agent("n1", LargeHost, reports)
         await site.until(lambda: site.inventory("n1"), cut_every_s)

@@ -20,13 +20,14 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start, end_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
+from tests.components import running_app
 
 KEY = Ed25519Signer.generate()
 TOKEN = b"token"
 
 
 def report(sequence: int, version: str = "") -> bytes:
-    body = node_pb2.ActualState(reported_version=version or f"v{sequence}")
+    body = node_pb2.ActualState(components=running_app(version or f"v{sequence}"))
     return nodelink_pb2.Report(sequence=sequence, actual_state=body).SerializeToString()
 
 

@@ -25,6 +25,7 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
+from tests.components import app_state, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of
 from tests.unit.controller.harness import Controller
@@ -51,7 +52,7 @@ def fact(served: Controller, aspect: Aspect) -> Any:
 
 def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
     return [
-        nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version=f"v{number}"))
+        nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app(f"v{number}")))
         for number in range(first, first + REPORTS)
     ]
 
@@ -268,7 +269,7 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     true = await returning(served)
     await true.say(replay_chunk=true.chunk(1, *backlog()))
     assert await true.hear("lock_released")
-    assert fact(served, ACTUAL_STATE).reported_version == f"v{REPORTS}"
+    assert app_state(fact(served, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
         lambda: (
             fact(served, RETURN_INCIDENT).HasField("resolve_time") and fact(served, RETURN_INCIDENT)

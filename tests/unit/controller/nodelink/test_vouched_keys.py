@@ -27,6 +27,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 from tests.certificates import CertificateTree
+from tests.components import app_state, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
 from tests.unit.controller.harness import Controller
@@ -212,10 +213,10 @@ async def test_a_renewed_certificate_vouches_for_the_same_key(
     renewed = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
     welcome = await renewed.greet(backlog_reports=1, oldest_report=1)
     assert welcome.welcome.locked
-    report = nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version="v1"))
+    report = nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app("v1")))
     await renewed.replay(1, report)
     assert (await renewed.hear("lock_released")) is not None
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
     assert pinned(served) == before
 
 
@@ -231,19 +232,19 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     renewed = ScriptedAgent(served, source="s-n1", shown=served.leaf(Kind.NODE, "n1"))
     assert (await renewed.greet(backlog_reports=2, oldest_report=1)).welcome.locked
     reports = (
-        nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version=f"v{number}"))
+        nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app(f"v{number}")))
         for number in (1, 2)
     )
     await renewed.replay(1, *reports)
     assert (await renewed.hear("lock_released")) is not None
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v2"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
     assert incident(served).HasField("resolve_time") or await until(
         lambda: incident(served).HasField("resolve_time")
     )
 
 
 def deposit(version: str) -> relay_pb2.Deposit:
-    state = node_pb2.ActualState(reported_version=version)
+    state = node_pb2.ActualState(components=running_app(version))
     report = nodelink_pb2.Report(sequence=1, actual_state=state)
     return relay_pb2.Deposit(node="n1", source="s-n1", batch=batch_of("n1", "s-n1", report))
 
@@ -325,7 +326,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
     assert (await relay.bring(2, "n1", vouching=other)).HasField("welcome")
     await relay.close(2)
     assert await problem() == ""
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(

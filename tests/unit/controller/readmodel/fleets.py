@@ -39,6 +39,7 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
 DOMAINS = (ROOT, "region-a", "edge-a1", "edge-a2")
@@ -151,7 +152,7 @@ class RandomFleet:
 
     def _desired(self) -> tuple[Aspect, Any]:
         body = node_pb2.DesiredState(
-            target_version=self.chance.choice(VERSIONS),
+            components=app(self.chance.choice(VERSIONS)),
             policy=self.chance.choice(["", "base", "none-such"]),
         )
         if self.chance.random() < 0.3:
@@ -161,13 +162,15 @@ class RandomFleet:
     def _report(self) -> tuple[Aspect, Any]:
         health: Any = self.chance.randrange(5)
         body = node_pb2.ActualState(
-            reported_version=self.chance.choice(VERSIONS),
+            components=running_app(self.chance.choice(VERSIONS)),
             policy_version=self.chance.choice(["", "v1", "v2"]),
         )
         body.runtime.health = health
         if self.chance.random() < 0.5:
-            body.configuration.update({"a": self.chance.randrange(3), "b": {"c": "x"}})
-            body.config_hash = configuration_hash(body.configuration)
+            body.components["app"].configuration.update(
+                {"a": self.chance.randrange(3), "b": {"c": "x"}}
+            )
+            body.config_hash = configuration_hash(body.components["app"].configuration)
         if self.chance.random() < 0.7:
             end_ms = self.controller.now_ms + self.chance.randrange(2_000_000)
             end = datetime.fromtimestamp(end_ms / 1000, UTC).isoformat()
@@ -198,7 +201,9 @@ class RandomFleet:
         return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=phase, state=state)
 
     def _waiver(self) -> tuple[Aspect, Any]:
-        waiver = drift_pb2.DriftWaiver(field="target_version", any_value=True, reason="known")
+        waiver = drift_pb2.DriftWaiver(
+            field="components.app.target_version", any_value=True, reason="known"
+        )
         end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
         return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
@@ -220,12 +225,12 @@ class RandomFleet:
         chance = self.chance
         spec = policy_pb2.PolicySpec(
             version=chance.choice(["v1", "v2"]),
-            target_version=chance.choice(VERSIONS),
+            components=app(chance.choice(VERSIONS)),
             enforced=chance.random() < 0.3,
             tags=[chance.choice(TAGS)] if chance.random() < 0.3 else [],
         )
         if chance.random() < 0.5:
-            spec.configuration.update({"a": chance.randrange(3)})
+            spec.components["app"].configuration.update({"a": chance.randrange(3)})
         if chance.random() < 0.3:
             spec.value_limits.add(value="gateway.certificate_end").min_time_left.seconds = 600
             spec.value_limits.add(value="gateway.peers", min=2)

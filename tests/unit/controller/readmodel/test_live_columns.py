@@ -98,7 +98,7 @@ def test_only_an_attempt_that_goes_on_well_does_not_have_its_node_read_again() -
     followed.settle()
     record = facts_pb2.NodeAttempts(count=1)
     attempt = record.attempts.add(rollout="domains/global/rollouts/r", target="1-a")
-    attempt.layer.state.target_version = "9"
+    attempt.layer.state.components["app"].target_version = "9"
     attempt.begin_time.FromMilliseconds(controller.now_ms)
     home = followed.fleet.homes[subject]
     read: list[str] = []

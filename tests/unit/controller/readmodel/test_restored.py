@@ -33,6 +33,7 @@ from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
+from tests.components import app
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
@@ -193,7 +194,7 @@ async def test_policy_that_came_while_nothing_ran_has_nodes_compared_again(
     path: Path, fleet: RandomFleet
 ) -> None:
     await stored(path, fleet)
-    spec = policy_pb2.PolicySpec(version="v9", target_version="9.9.9", enforced=True)
+    spec = policy_pb2.PolicySpec(version="v9", components=app("9.9.9"), enforced=True)
     fleet.controller.submit(
         lambda p: p.write(ROOT, "policies/base", POLICY, spec, principal="user:a")
     )

@@ -10,6 +10,7 @@ from controller.replica import retention
 from controller.replica.retention import Retention
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
+from tests.components import running_app
 from tests.unit.controller.replica.compacting import (
     Compacting,
 )
@@ -26,7 +27,7 @@ def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 async def report(at: Compacting, count: int) -> None:
     """Commits reports of some nodes, of 2 KB each."""
     for number in range(count):
-        state = node_pb2.ActualState(reported_version=f"{number} " + "x" * 2048)
+        state = node_pb2.ActualState(components=running_app(f"{number} " + "x" * 2048))
         node = f"nodes/n{number % NODES}"
         await at.replica.journal().submit(
             lambda p, node=node, state=state: p.write(  # type: ignore[misc]

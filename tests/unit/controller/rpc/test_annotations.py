@@ -18,6 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from controller.app import FEATURES
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.documents import sha256_digest
+from tests.components import app
 from tests.unit.controller.features.audit.auditor import METHODS, READS, Auditor
 from tests.unit.controller.field_behavior import check_required
 from tests.unit.controller.harness import Controller
@@ -47,7 +48,7 @@ async def create_resources(api: Auditor) -> dict[str, str]:
         "RoleBinding": {"role": "ROLE_VIEWER", "members": ["user:bob"]},
         "Relationship": {"from_node": "n1", "to_node": "n2", "type": 1},
         "Artifact": {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
-        "Rollout": {"target": {"target_version": "2"}},
+        "Rollout": {"target": {"components": app("2")}},
     }
     for kind, spec in specs.items():
         field = kind.lower().removeprefix("role")
@@ -76,13 +77,13 @@ def minimal_request(method: str, names: dict[str, str]) -> Any:
         "digest": DIGEST,
         "domain": "global",
         "end": len(SBOM),
-        "field": "target_version",
+        "field": "components.app.target_version",
         "from": "nodes/n1",
         "group_by": "version",
         "method": "souverix.v1.NodeService/GetNode",
         "node": "n1",
         "purl": "pkg:pypi/requests",
-        "spec": {"target": {"target_version": "3"}},
+        "spec": {"target": {"components": app("3")}},
         "start_time": utc_now() - timedelta(seconds=10),
         "to": "nodes/n2",
         "vertex": "nodes/n1",

@@ -25,13 +25,14 @@ from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, rollout_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import federation_in
 
 OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
 ZONE, PARENT = "zone", "global-control"
 ROLLOUT = f"domains/{ZONE}/rollouts/r"
-V2 = {"target_version": "2.0"}
+V2 = {"components": app("2.0")}
 
 #: A call: the module of its request, its method, and the fields of its request.
 Call = tuple[str, str, dict[str, Any]]
@@ -77,14 +78,14 @@ BEFORE: list[Call] = [
     (
         "policy",
         "CreatePolicy",
-        {"domain": "lab", "policy_id": "lab", "spec": {"target_version": "9"}},
+        {"domain": "lab", "policy_id": "lab", "spec": {"components": app("9")}},
     ),
     ("node", "CreateNode", {"domain": ZONE, "node_id": "n1", "spec": {}}),
     transition("ENROLL"),
     transition("ACTIVATE"),
-    policy("weak", target_version="0.9", priority=1),
-    policy("base", target_version="1.0", priority=2),
-    policy("canary", target_version="3.0", priority=3, tags=["canary"]),
+    policy("weak", components=app("0.9"), priority=1),
+    policy("base", components=app("1.0"), priority=2),
+    policy("canary", components=app("3.0"), priority=3, tags=["canary"]),
     rollout("r", target=V2, node_filter='id = "none"'),
     rollout("undone", undoes=ROLLOUT, node_filter='id = "none"'),
     binding("bob"),
@@ -108,10 +109,10 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, rollout("r2", action={"apply_config": {"components": {"modem": V2}}})),
     (VERSIONS, rollout("redone", undoes=f"domains/{ZONE}/rollouts/undone")),
     (VERSIONS, order("RESUME")),
-    (POLICIES, policy("p", configuration={"level": "debug"})),
-    (POLICIES, ("node", "UpdateNode", desired(configuration={"level": "debug"}))),
+    (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
+    (POLICIES, ("node", "UpdateNode", desired(components=app(configuration={"level": "debug"})))),
     (POLICIES, command(apply_config={"document": {"level": "debug"}})),
-    (POLICIES, rollout("r2", target={"configuration": {"level": "debug"}})),
+    (POLICIES, rollout("r2", target={"components": app(configuration={"level": "debug"})})),
     (POLICIES, binding("more")),
     (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
@@ -203,7 +204,7 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
     for flag, what in (
         (VERSIONS, rollout("r2", target=V2)),
         (VERSIONS, ("node", "UpdateNode", desired(**V2))),
-        (POLICIES, policy("p", configuration={"level": "debug"})),
+        (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
     ):
         await pair.declare(flag)
@@ -238,9 +239,9 @@ async def test_what_protects_is_allowed_without_any_flag(pair: Pair, master: str
 async def test_the_root_is_never_bound_and_takes_what_a_bound_zone_wrote(pair: Pair) -> None:
     await pair.declare()
     key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
-    await pair.here.write(key, node_pb2.DesiredState(target_version="2.0"))
+    await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
     await pair.top.receive_from(pair.here)
-    assert key.require(pair.top.state).target_version == "2.0"
+    assert key.require(pair.top.state).components["app"].target_version == "2.0"
     assert is_bound(pair.here.replica)
     assert not is_bound(pair.top.replica)
 
@@ -283,7 +284,7 @@ async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> 
             for aspect, body in (
                 (aspects.LIFECYCLE, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")),
                 (aspects.LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE")),
-                (aspects.ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0")),
+                (aspects.ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0"))),
             ):
                 await here.write(Key(ZONE, f"nodes/{node}", aspect), body)
         spec = rollout_pb2.RolloutSpec(target=V2, max_unavailable=1)

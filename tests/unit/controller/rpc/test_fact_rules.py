@@ -41,6 +41,7 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import (
     ADMIN,
@@ -120,8 +121,8 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
     ),
     "rollout": (
         "rollouts/r",
-        rollout_pb2.RolloutSpec(target={"target_version": "1"}),
-        rollout_pb2.RolloutSpec(target={"target_version": "2"}),
+        rollout_pb2.RolloutSpec(target={"components": app("1")}),
+        rollout_pb2.RolloutSpec(target={"components": app("2")}),
     ),
     "rollout_order": (
         "rollouts/r",
@@ -214,11 +215,11 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
 @pytest.mark.parametrize(
     ("subject", "aspect", "loser", "winner"),
     [
-        (NODE, DESIRED_STATE, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()),
+        (NODE, DESIRED_STATE, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState()),
         (
             "policies/p",
             POLICY,
-            policy_pb2.PolicySpec(target_version="6"),
+            policy_pb2.PolicySpec(components=app("6")),
             policy_pb2.PolicySpec(),
         ),
     ],
@@ -247,7 +248,7 @@ async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
 ) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(
-        key, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()
+        key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState()
     )
     await zone.top.receive_from(zone.here)
     await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))

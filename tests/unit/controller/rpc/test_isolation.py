@@ -33,6 +33,7 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
+from tests.components import app
 from tests.unit.controller.features.conflicts.conflicting_pair import pair_in
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import tree_in
@@ -190,7 +191,7 @@ async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Controller) -
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
 async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, domain: str) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
-    await record(top, other, node_pb2.DesiredState(target_version="secret"))
+    await record(top, other, node_pb2.DesiredState(components=app("secret")))
     (write,) = top.replica.state.siblings(other)
     place = [0, LISTED_ASPECTS.index(other.aspect), 1, write.origin.incarnation, write.sequence]
     request = node_pb2.ListNodeEventsRequest(name="nodes/own")
@@ -219,10 +220,10 @@ async def test_events_are_listed_only_of_the_time_in_the_callers_domains(top: Co
 
 async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
-    await record(top, key, node_pb2.DesiredState(target_version="secret"))
+    await record(top, key, node_pb2.DesiredState(components=app("secret")))
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
-    await record(top, key, node_pb2.DesiredState(target_version="handed-over"))
+    await record(top, key, node_pb2.DesiredState(components=app("handed-over")))
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
 
     events = node_pb2.ListNodeEventsRequest(name=key.subject)

@@ -18,12 +18,13 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
 USED = "job-1"
 POLICY = "domains/global/policies/p1"
-DESIRED = node_pb2.DesiredState(target_version="2")
+DESIRED = node_pb2.DesiredState(components=app("2"))
 DOMAIN = domain_pb2.DomainSpec(kind=domain_pb2.DOMAIN_KIND_REGION, parent="global")
 EDGE = graph_pb2.RelationshipSpec(from_node="n1", to_node="n2", type=graph_pb2.EDGE_TYPE_SIGNALING)
 READER = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["user:alice"])
@@ -151,7 +152,7 @@ async def test_each_item_of_a_batch_has_its_own_id(used: Controller) -> None:
         )
 
     def item(node: str, version: str) -> node_pb2.UpdateNodeRequest:
-        desired = node_pb2.DesiredState(target_version=version)
+        desired = node_pb2.DesiredState(components=app(version))
         return node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(name=f"nodes/{node}", desired_state=desired)
         )

@@ -18,6 +18,7 @@ from souverix.v1 import (
     lifecycle_pb2,
     node_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until
@@ -119,7 +120,7 @@ async def test_a_link_on_which_changes_wait_as_planned_is_healthy(tree: Tree) ->
 async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tree) -> None:
     top, zone = await started(tree, DownstreamSection("push", 300.0))
     key = Key("zone", "nodes/n1", DESIRED_STATE)
-    await top.write(key, node_pb2.DesiredState(target_version="2"))
+    await top.write(key, node_pb2.DesiredState(components=app("2")))
     assert (await child_of(top)).HasField("next_sync_time")
     assert zone.body(*key) is None
     await top.create_policy("global", "p")

@@ -30,6 +30,7 @@ from souverix.v1 import (
     observation_pb2,
     rollout_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
@@ -115,7 +116,7 @@ async def test_the_counts_of_a_rollout_from_outside_do_not_tell_a_kept_inventory
     await keep(pair, kind)
     inventory = observation_pb2.Inventory(firmware_version="1.2")
     await zone.write(Key("zone", "nodes/n1", INVENTORY), inventory)
-    spec = rollout_pb2.RolloutSpec(node_filter=text, target={"target_version": "2.0"})
+    spec = rollout_pb2.RolloutSpec(node_filter=text, target={"components": app("2.0")})
     plan = await place.stub.PlanRollout(rollout_pb2.PlanRolloutRequest(domain=owner, spec=spec))
     assert any("matches no node in zone" in each for each in plan.warnings) == (not count)
     await place.stub.CreateRollout(

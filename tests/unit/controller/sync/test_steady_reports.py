@@ -13,6 +13,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
 from souverix.v1 import controller_pb2, node_pb2
+from tests.components import running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree
 
@@ -30,7 +31,7 @@ async def zone(tree: Tree) -> AsyncIterator[Controller]:
 
     async def report() -> None:
         for number in itertools.count():
-            state = node_pb2.ActualState(reported_version=str(number))
+            state = node_pb2.ActualState(components=running_app(str(number)))
             await zone.write(REPORT, state, "node:n1")
             if number > 2 * BURST:
                 is_paced.set()

@@ -28,6 +28,7 @@ from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, audit_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
@@ -87,11 +88,11 @@ async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> N
 
 async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -> None:
     await create(root, "n1")
-    desired = node_pb2.DesiredState(target_version="2.0.0")
+    desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
     )
-    actual = node_pb2.ActualState(reported_version="1.0.0")
+    actual = node_pb2.ActualState(components=running_app("1.0.0"))
     actual.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
     actual.runtime.health_reason = "disk is full"
     await report(root, "n1", "actual_state", actual)
@@ -100,7 +101,7 @@ async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -
     assert drift.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
     assert "target_version" in drift.cause
     assert unhealthy.score > drift.score > 0
-    healed = node_pb2.ActualState(reported_version="2.0.0")
+    healed = node_pb2.ActualState(components=running_app("2.0.0"))
     await report(root, "n1", "actual_state", healed)
     assert await items(root) == []
 
@@ -204,14 +205,14 @@ async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Controller) -
 async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Controller) -> None:
     """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
     await create(root, "n1")
-    desired = node_pb2.DesiredState(target_version="2.0.0")
+    desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
     )
-    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
+    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     item = await the_item(root)
     await root.stub.MarkAttentionItem(acknowledging(item))
-    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="2.0.0"))
+    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("2.0.0")))
     key = Key(ROOT, item.name, ATTENTION_MARK)
 
     def taken_back() -> bool:
@@ -219,7 +220,7 @@ async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Controller) -
         return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
 
     await items_when(root, lambda _: taken_back())
-    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
+    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     assert (await the_item(root)).id == item.id
 
 

@@ -55,6 +55,7 @@ from souverix.v1 import (
     policy_pb2,
     reconnect_pb2,
 )
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
@@ -126,13 +127,13 @@ async def troubled(root: Controller) -> None:
     await write(root, "nodes/back", LINK_STATE, link(6, 3600))
     for number in range(8):
         await write(root, "nodes/flaps", LINK_STATE, link(1 + number % 2, 100 - number))
-    hot = node_pb2.ActualState(reported_version="1.0.0")
+    hot = node_pb2.ActualState(components=running_app("1.0.0"))
     hot.runtime.health = node_pb2.RUNTIME_HEALTH_DEGRADED
     await write(root, "nodes/hot", ACTUAL_STATE, hot)
-    stuck = node_pb2.ActualState(reported_version="1.0.0")
+    stuck = node_pb2.ActualState(components=running_app("1.0.0"))
     stuck.components.add(name="gateway").updates.add(state=node_pb2.UPDATE_STATE_STUCK)
     await write(root, "nodes/stuck", ACTUAL_STATE, stuck)
-    fast = node_pb2.ActualState(reported_version="1.0.0")
+    fast = node_pb2.ActualState(components=running_app("1.0.0"))
     fast.report_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
     await write(root, "nodes/fast", ACTUAL_STATE, fast)
     incident = reconnect_pb2.ReturnIncident(
@@ -141,12 +142,17 @@ async def troubled(root: Controller) -> None:
     incident.time.CopyFrom(timestamp(_now_ms() - 60_000))
     await write(root, "nodes/forged", RETURN_INCIDENT, incident)
     for node in ("old", "waived"):
-        desired = node_pb2.DesiredState(target_version="2.0.0")
+        desired = node_pb2.DesiredState(components=app("2.0.0"))
         await write(root, f"nodes/{node}", DESIRED_STATE, desired)
         await write(
-            root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0")
+            root,
+            f"nodes/{node}",
+            ACTUAL_STATE,
+            node_pb2.ActualState(components=running_app("1.0.0")),
         )
-    waiver = drift_pb2.DriftWaiver(field="target_version", reason="no parts", any_value=True)
+    waiver = drift_pb2.DriftWaiver(
+        field="components.app.target_version", reason="no parts", any_value=True
+    )
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
     await write(root, "nodes/waived", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
     delivery = command_pb2.Delivery(
@@ -187,16 +193,19 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Controller) -> N
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
         await write(
-            root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0")
+            root,
+            f"nodes/{node}",
+            ACTUAL_STATE,
+            node_pb2.ActualState(components=running_app("1.0.0")),
         )
     async with fed(root) as feed:
         assert kinds_of(feed) == {}
-        spec = policy_pb2.PolicySpec(target_version="2.0.0")
+        spec = policy_pb2.PolicySpec(components=app("2.0.0"))
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p1", spec=spec)
         await root.stub.CreatePolicy(request)
         await until(lambda: len(kinds_of(feed)) == 2)
         first = {item.since_ms for item in feed.queue.items()}
-        spec.target_version = "3.0.0"
+        spec.components["app"].target_version = "3.0.0"
         name = f"domains/{ROOT}/policies/p1"
         await root.stub.UpdatePolicy(
             policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=name, spec=spec))
@@ -208,10 +217,14 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Controller) -> N
 
 async def test_time_brings_items_and_ends_them(root: Controller) -> None:
     await create(root, "n1")
-    desired = node_pb2.DesiredState(target_version="2.0.0")
+    desired = node_pb2.DesiredState(components=app("2.0.0"))
     await write(root, "nodes/n1", DESIRED_STATE, desired)
-    await write(root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0"))
-    waiver = drift_pb2.DriftWaiver(field="target_version", reason="no parts", any_value=True)
+    await write(
+        root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0"))
+    )
+    waiver = drift_pb2.DriftWaiver(
+        field="components.app.target_version", reason="no parts", any_value=True
+    )
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
     async with fed(root) as feed:
         await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))

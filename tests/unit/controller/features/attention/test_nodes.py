@@ -70,6 +70,7 @@ from souverix.v1 import (
     policy_pb2,
     reconnect_pb2,
 )
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, START_MS, root_controller
 
 NODE = "nodes/n1"
@@ -103,7 +104,7 @@ class Node:
         self.put(ACTUAL_STATE, node_pb2.ActualState(**fields))
 
     def desire(self, version: str, **fields: Any) -> None:
-        self.put(DESIRED_STATE, node_pb2.DesiredState(target_version=version, **fields))
+        self.put(DESIRED_STATE, node_pb2.DesiredState(components=app(version), **fields))
 
     def declare_policy(self, name: str, **spec: Any) -> None:
         self.put(EXISTENCE, facts_pb2.Existence(exists=True), subject=f"policies/{name}")
@@ -255,8 +256,10 @@ def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(no
 
 
 def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
-    node.desire("2.0.0", configuration=struct_of(dict.fromkeys("abcd", 1)))
-    node.report(reported_version="1.0.0", configuration=struct_of(dict.fromkeys("abcd", 2)))
+    node.desire("2.0.0", components=app(configuration=struct_of(dict.fromkeys("abcd", 1))))
+    node.report(
+        components=running_app("1.0.0", struct_of(dict.fromkeys("abcd", 2))),
+    )
     found = node.only(NODE_DRIFT)
     assert found.severity is Severity.HIGH
     assert found.message.endswith(
@@ -268,12 +271,14 @@ def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
 def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: Node) -> None:
     node.desire("2.0.0")
     node.root.now_ms += HOUR_MS
-    node.report(reported_version="1.0.0", report_time=timestamp(START_MS))
+    node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "desired in target_version; drift" in found.message
     # What the node applied later dates it, but never beyond the report: its clock may be wrong.
-    node.report(reported_version="1.0.0", last_applied_time=timestamp(START_MS + HOUR_MS * 9))
+    node.report(
+        components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9)
+    )
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
 
@@ -295,17 +300,17 @@ def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared(node: Node)
         node.declare_policy(policy, **spec)
         return node.only(NODE_DRIFT).since_ms
 
-    node.report(reported_version="1.0.0", policy="old")
-    first = declare("deciding", target_version="2.0.0", priority=1)
+    node.report(components=running_app("1.0.0"), policy="old")
+    first = declare("deciding", components=app("2.0.0"), priority=1)
     assert first == node.root.now_ms
-    assert declare("overridden", target_version="3.0.0") == first
-    assert declare("of-others", target_version="4.0.0", tags=["other"], priority=9) == first
-    assert declare("deciding", target_version="2.1.0", priority=1) == node.root.now_ms
+    assert declare("overridden", components=app("3.0.0")) == first
+    assert declare("of-others", components=app("4.0.0"), tags=["other"], priority=9) == first
+    assert declare("deciding", components=app("2.1.0"), priority=1) == node.root.now_ms
 
 
 def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(node: Node) -> None:
     node.desire("2.0.0")
-    node.report(reported_version="1.0.0")
+    node.report(components=running_app("1.0.0"))
     notice_ms = START_MS + HOUR_MS
     end_ms = notice_ms + ms(LIMITS.waiver_notice_s)
     waivers = [
@@ -317,7 +322,7 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
     assert node.check(notice_ms - 1) == CheckResult((), notice_ms)
     found = node.only(WAIVER_EXPIRING, notice_ms)
     assert (found.since_ms, node.check(notice_ms).requeue_at_ms) == (notice_ms, end_ms)
-    assert "waiver of target_version" in found.message
+    assert "waiver of components.app.target_version" in found.message
     assert node.only(NODE_DRIFT, end_ms)
 
 
@@ -368,7 +373,7 @@ def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
 
 def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node: Node) -> None:
     node.desire("2.0.0")
-    node.report(reported_version="1.0.0", runtime={"health": "RUNTIME_HEALTH_FAILED"})
+    node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     node.enter(Stage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3")
     found = node.only(NODE_QUARANTINED)
     assert found.since_ms == 3
@@ -379,7 +384,7 @@ def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node
 @pytest.mark.parametrize("stage", [stage for stage in Stage if stage not in IN_SERVICE])
 def test_a_node_that_somebody_works_on_needs_no_attention(node: Node, stage: Stage) -> None:
     node.desire("2.0.0")
-    node.report(reported_version="1.0.0", runtime={"health": "RUNTIME_HEALTH_FAILED"})
+    node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     for _ in range(LIMITS.flaps):
         node.link(Mode.DISCONNECTED)
     assert node.kinds() == {NODE_DRIFT, NODE_UNHEALTHY, NODE_DISCONNECTED, NODE_FLAPPING}

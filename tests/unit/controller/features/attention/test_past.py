@@ -12,6 +12,7 @@ from controller.rpc import past as node_past
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
 from tests.clock import Clock
+from tests.components import running_app
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
     LIVE,
@@ -48,16 +49,16 @@ async def test_items_of_the_past_are_those_that_were_listed_then(root: Controlle
     await create(root, "gone", "drifts", "later")
     await link(root, "gone", DISCONNECTED)
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
-    policy.spec.target_version = "2.0"
+    policy.spec.components["app"].target_version = "2.0"
     await root.stub.CreatePolicy(policy)
-    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0"))
+    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0")))
     [lost, _] = await items_when(root, lambda found: len(found) == 2)
     await root.stub.MarkAttentionItem(acknowledging(lost))
     then, before = await moment(), await items(root, states=ANY_STATE)
 
     await link(root, "gone", LIVE, ago_s=0)
     await link(root, "later", DISCONNECTED)
-    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(reported_version="2.0"))
+    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("2.0")))
     await items_when(root, lambda found: [each.resource for each in found] == ["nodes/later"])
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/drifts"))
 

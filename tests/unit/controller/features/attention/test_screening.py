@@ -27,6 +27,7 @@ from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACE
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
@@ -170,7 +171,7 @@ PLACED = (PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
 
 def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> tuple[Aspect, Any]:
     runtime = node_pb2.RuntimeState(health=health, battery_pct=battery_pct)
-    return ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0", runtime=runtime)
+    return ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0"), runtime=runtime)
 
 
 async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() -> None:
@@ -181,7 +182,7 @@ async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() ->
         assert await fed.items(fed.feed) == set()
         with patch.object(FactSources, "_check_node") as check_node:
             fed.write(
-                ["policies/p"], EXISTS, (POLICY, policy_pb2.PolicySpec(target_version="2.0.0"))
+                ["policies/p"], EXISTS, (POLICY, policy_pb2.PolicySpec(components=app("2.0.0")))
             )
             assert not fed.feed.complete
             fed.write(NODES, (LINK_STATE, away))

@@ -25,6 +25,7 @@ from souverix.v1 import (
     policy_pb2,
     revocation_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 
@@ -87,7 +88,7 @@ def expecting() -> attestation_pb2.UpdateAttestationPolicyRequest:
 def desired(version: str) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(
-            name="nodes/n1", desired_state=node_pb2.DesiredState(target_version=version)
+            name="nodes/n1", desired_state=node_pb2.DesiredState(components=app(version))
         )
     )
 

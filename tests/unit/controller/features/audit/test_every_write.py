@@ -30,6 +30,7 @@ from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2
 from tests.advisories import case
+from tests.components import app
 from tests.unit.controller.enrolling import enrolling, laid_out
 from tests.unit.controller.features.advisories.vex.signing import exemption, signed
 from tests.unit.controller.features.audit.auditor import (
@@ -71,7 +72,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         "exists:  -> true",
         items=[{"node_id": "n2"}, {"node_id": "n3"}],
     )
-    first, second = ({"node": {**n1, "desired_state": {"target_version": v}}} for v in "12")
+    first, second = ({"node": {**n1, "desired_state": {"components": app(v)}}} for v in "12")
     await check("UpdateNode", "update", "target_version:  -> 1", **first)
     await check("BatchUpdateNodes", "update", "target_version: 1 -> 2", items=[second])
     tomorrow = utc_now() + timedelta(days=1)
@@ -80,11 +81,17 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         "waive",
         "-> target_version",
         **n1,
-        field="target_version",
+        field="components.app.target_version",
         any_value=True,
         expire_time=tomorrow,
     )
-    await check("RevokeDriftWaiver", "revoke-waiver", "version -> ", **n1, field="target_version")
+    await check(
+        "RevokeDriftWaiver",
+        "revoke-waiver",
+        "version -> ",
+        **n1,
+        field="components.app.target_version",
+    )
     issued = await check(
         "IssueCommand", "issue", "action.ping", targets={"nodes": ["n1"]}, action={"ping": {}}
     )
@@ -150,7 +157,7 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
             "web",
             {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
         ),
-        ("Rollout", "rollouts", "7.1", {"target": {"target_version": "7.1"}}),
+        ("Rollout", "rollouts", "7.1", {"target": {"components": app("7.1")}}),
     )
     for kind, collection, value, spec in kinds:
         field, name = kind.lower().removeprefix("role"), f"domains/global/{collection}/x"

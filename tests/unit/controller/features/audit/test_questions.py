@@ -38,6 +38,7 @@ from souverix.v1 import (
     policy_pb2,
     tunnel_pb2,
 )
+from tests.components import app
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
@@ -82,7 +83,7 @@ async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
             "policy",
             "north/radio",
             "--config",
-            f"tx.power={power}",
+            f"app:tx.power={power}",
             "--reason",
             "Störung 100%",
             *at,
@@ -213,7 +214,7 @@ def test_secrets_are_hidden_and_a_long_value_is_cut_around_its_change() -> None:
             "text": f"{'x' * 999}{n}{'y' * 999}",
             "same": 1,
         }
-        return policy_pb2.PolicySpec(configuration=document)
+        return policy_pb2.PolicySpec(components=app(configuration=document))
 
     secret, listed, (_, old, new) = changes_between("p", spec(1), spec(2))
     assert secret == ('p.configuration."a.b"', '"(hidden)"', '"(hidden)"')
@@ -301,11 +302,14 @@ async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> Non
 
 
 async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
-    spec = {"configuration": {f"k{n}": n for n in range(500)}, "priority": 7}
+    spec = {"components": app(configuration={f"k{n}": n for n in range(500)}), "priority": 7}
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
     [record] = await asked(top, resource="padded")
     shown = {each.field: each.new_value for each in record.changes}
-    assert (shown["policy.priority"], shown["policy.configuration"]) == ("7", "(cut)")
+    assert (shown["policy.priority"], shown["policy.components.app.configuration"]) == (
+        "7",
+        "(cut)",
+    )
     assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
 
 

@@ -18,6 +18,7 @@ from federation.events.identifiers import Key
 from federation.events.merge import etag_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.components import app
 from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.unlinked_federation import federation_in
@@ -221,7 +222,7 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
         key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
         conflict = await pair.disagree(
             key,
-            node_pb2.DesiredState(target_version="2.0"),
+            node_pb2.DesiredState(components=app("2.0")),
             node_pb2.DesiredState(config_name="quiet"),
         )
         taken = domain_pb2.TransferAuthorityRequest(

@@ -31,6 +31,7 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tests.unit.controller.rpc.neighbours import (
@@ -88,7 +89,7 @@ async def bind(place: Controller, domain: str, role: Any, member: str) -> None:
 
 
 async def enforce(top: Controller, domain: str) -> None:
-    spec: Any = {"enforced": True, "tags": ["pci"], "target_version": "pinned"}
+    spec: Any = {"enforced": True, "tags": ["pci"], "components": app("pinned")}
     request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="pin", spec=spec)
     await top.stub.CreatePolicy(request, **ADMIN)
 

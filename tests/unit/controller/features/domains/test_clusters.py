@@ -13,6 +13,7 @@ from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.cli.commands.federation.domains import with_members
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import refusal
@@ -32,14 +33,14 @@ async def fleet(root: Controller) -> Controller:
     }.items():
         spec = domain_pb2.DomainSpec(parent="global", kind=f"DOMAIN_KIND_{kind}")
         await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec))
-    policy = policy_pb2.PolicySpec(target_version="2.0")
+    policy = policy_pb2.PolicySpec(components=app("2.0"))
     await root.stub.CreatePolicy(
         policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=policy)
     )
     for node, domain, version in (("good", "a", "2.0"), ("bad", "b", "1.0"), ("mute", "b", "")):
         await root.create_node(node, domain)
         if version:
-            report = node_pb2.ActualState(reported_version=version)
+            report = node_pb2.ActualState(components=running_app(version))
             await root.write(Key(domain, f"nodes/{node}", ACTUAL_STATE), report)
     return root
 

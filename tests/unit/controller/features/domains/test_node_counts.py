@@ -16,6 +16,7 @@ from controller.features.domains.node_counts import DAY_HOURS, NodeCountRecorder
 from controller.features.domains.point_history import PointHistory
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.single_controllers import root_served
@@ -51,12 +52,12 @@ async def counts(
 async def test_absent_and_drifting_nodes_are_counted(
     controller: Controller, history: PointHistory[NodeCounts], counts: NodeCountRecorder
 ) -> None:
-    desired = node_pb2.DesiredState(target_version="2.0.0")
+    desired = node_pb2.DesiredState(components=app("2.0.0"))
     for node in ("here", "away"):
         request = node_pb2.CreateNodeRequest(node_id=node, domain=ROOT, desired_state=desired)
         await controller.stub.CreateNode(request)
     away = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
-    old = node_pb2.ActualState(reported_version="1.0.0")
+    old = node_pb2.ActualState(components=running_app("1.0.0"))
     for aspect, body in ((LINK_STATE, away), (ACTUAL_STATE, old)):
         await controller.replica.journal().submit(
             lambda p, a=aspect, b=body: p.write(ROOT, "nodes/away", a, b, principal="node:away")  # type: ignore[misc]

@@ -39,6 +39,7 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
+from tests.components import app
 from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
@@ -230,7 +231,7 @@ async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(t
 async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     top = tree["global"]
     await close_zone(tree)
-    spec = rollout_pb2.RolloutSpec(target={"target_version": "2.0"})
+    spec = rollout_pb2.RolloutSpec(target={"components": app("2.0")})
     created = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=spec)
     name = (await top.api.create_rollout(created, ALICE)).rollout.name
 

@@ -14,6 +14,7 @@ from controller.features.domains.node_counts import NodeCountRecorder
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
@@ -29,7 +30,7 @@ async def region(root: Controller) -> None:
 
 
 async def register(root: Controller, domain: str, ids: Sequence[str]) -> None:
-    desired = node_pb2.DesiredState(target_version="1.4.7")
+    desired = node_pb2.DesiredState(components=app("1.4.7"))
     items = [
         node_pb2.CreateNodeRequest(node_id=i, domain=domain, desired_state=desired) for i in ids
     ]
@@ -52,7 +53,7 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> 
     await register(root, "global", ["g"])
     await register(root, "region-a", ["a", "b", "c"])
     for node, version in (("a", "1.4.7"), ("b", "1.3.0")):
-        actual = node_pb2.ActualState(reported_version=version)
+        actual = node_pb2.ActualState(components=running_app(version))
         actual.runtime.health = node_pb2.RUNTIME_HEALTH_OK
         await report(root, "region-a", node, ACTUAL_STATE, actual)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
@@ -112,7 +113,9 @@ async def test_the_domain_with_most_drift_can_come_first_and_tells_its_kind(
     await region(root)
     await register(root, "global", ["g"])
     await register(root, "region-a", ["a", "never-reported"])
-    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.3"))
+    await report(
+        root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.3"))
+    )
     request = domain_pb2.ListDomainsRequest(view=SUMMARY, drifting_first=True, page_size=1)
     for expected in ("region-a", "global"):
         reply = await root.stub.ListDomains(request)
@@ -127,7 +130,7 @@ async def test_distributions_show_the_most_frequent_values_and_count_the_rest(
 ) -> None:
     await register(root, "global", [f"n{number}" for number in range(40)])
     for number in range(40):
-        actual = node_pb2.ActualState(reported_version=f"1.0.{max(0, number - 3)}")
+        actual = node_pb2.ActualState(components=running_app(f"1.0.{max(0, number - 3)}"))
         await report(root, "global", f"n{number}", ACTUAL_STATE, actual)
 
     request = domain_pb2.GetDomainRequest(name="domains/global", view=SUMMARY)
@@ -227,7 +230,9 @@ async def test_summaries_shown_again_are_those_of_now(root: Controller) -> None:
     await region(root)
     await register(root, "region-a", ["a", "b"])
     assert await shown() == [("global", 0, 2, {}), ("region-a", 2, 2, {})]
-    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(reported_version="1"))
+    await report(
+        root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1"))
+    )
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     await register(root, "global", ["g"])

@@ -17,6 +17,7 @@ from controller.fleet.lifecycle.stages import Stage, Trigger
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import appear, move, report, stage, submit
 from tests.unit.controller.harness import Controller
@@ -60,9 +61,9 @@ def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_O
 
 def drift(proposal: Proposal, node: str) -> None:
     """Makes a node run an older major release than desired: a score of 5."""
-    desired = node_pb2.DesiredState(target_version="2.0.0")
+    desired = node_pb2.DesiredState(components=app("2.0.0"))
     proposal.write(ROOT, f"nodes/{node}", DESIRED_STATE, desired, principal="user:alice")
-    actual = node_pb2.ActualState(reported_version="1.0.0")
+    actual = node_pb2.ActualState(components=running_app("1.0.0"))
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, actual, principal=f"node:{node}")
 
 

@@ -19,6 +19,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2
 from tests.certificates import authority_below
+from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import (
     call,
     closed,
@@ -46,7 +47,7 @@ async def write_versions(region: Controller, version: str) -> None:
     await region.write(
         Key("zone", f"nodes/{version}", PLACEMENT), Placement(domain="zone", epoch=1)
     )
-    await region.write(DESIRED, node_pb2.DesiredState(target_version=version), unconfirmed=True)
+    await region.write(DESIRED, node_pb2.DesiredState(components=app(version)), unconfirmed=True)
     await region.write(OWN, policy_pb2.PolicySpec(version=version), unconfirmed=True)
 
 
@@ -54,7 +55,7 @@ def is_copied(root: Controller, version: str) -> list[bool]:
     policies, desired = (root.state.siblings(k._replace(domain="zone-b")) for k in (OWN, DESIRED))
     return [
         any(each.body().version == version for each in policies),
-        any(each.body().target_version == version for each in desired),
+        any(each.body().components["app"].target_version == version for each in desired),
         f"nodes/{version}" in root.state.subjects_of("zone-b", "nodes"),
     ]
 

@@ -30,6 +30,7 @@ from souverix.v1 import (
     policy_pb2,
     replica_pb2,
 )
+from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import (
     MOVE,
     call,
@@ -131,7 +132,7 @@ async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree
         key = Key(region, "policies/base", POLICY)
         if region == "a":
             await tree["a"].create_policy("a", "base")
-        await tree[region].write(key, policy_pb2.PolicySpec(version="v1", target_version=version))
+        await tree[region].write(key, policy_pb2.PolicySpec(version="v1", components=app(version)))
         await tree[region].create_policy(region, "other", durable_at="global")
     reply = await call(root, "StartMove", validate_only=True, **MOVE)
     assert reply.node_count == 1
@@ -146,7 +147,7 @@ async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree
     await call(root, "UpdateDomain", domain=domain)
     assert "demands an approved rollout" in await refusal(root, "StartMove", **MOVE)
     await root.write(
-        Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(target_version="1.0")
+        Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(components=app("1.0"))
     )
     await call(root, "StartMove", validate_only=True, **MOVE)
 
@@ -158,7 +159,7 @@ async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree
     assert "parent of zone already" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
     await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
     await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
-    spec = {"target": {"target_version": "2"}}
+    spec = {"target": {"components": app("2")}}
     await call(zone, "CreateRollout", domain="zone", rollout_id="r", spec=spec, durable_at="global")
     await zone.stop()
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")

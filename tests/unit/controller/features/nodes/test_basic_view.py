@@ -20,6 +20,7 @@ from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.table import Wide
 from souverix.cli.results import cells
 from souverix.v1 import connectivity_pb2, node_pb2
+from tests.components import running_app
 from tests.examples import examples
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.column_checks import Follower, contents
@@ -90,7 +91,7 @@ async def test_a_list_shows_changes_that_the_columns_do_not_have_yet(
     for node in ("a", "b"):
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["lab"])
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node, spec=spec))
-        await write(node, ACTUAL_STATE, node_pb2.ActualState(reported_version="1"))
+        await write(node, ACTUAL_STATE, node_pb2.ActualState(components=running_app("1")))
     await root.stub.ListNodes(node_pb2.ListNodesRequest())
     monkeypatch.setattr(LiveColumns, "work", lambda *_: False)
     await write("b", LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS"))

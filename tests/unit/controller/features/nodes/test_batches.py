@@ -18,6 +18,7 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, zone_served
 
@@ -27,7 +28,7 @@ def creations(count: int, **fields: object) -> list[node_pb2.CreateNodeRequest]:
 
 
 def declarations(count: int, version: str) -> list[node_pb2.UpdateNodeRequest]:
-    desired = node_pb2.DesiredState(target_version=version)
+    desired = node_pb2.DesiredState(components=app(version))
     return [
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/n{i}", desired_state=desired))
         for i in range(count)
@@ -75,7 +76,7 @@ async def test_items_succeed_and_fail_each_for_itself(root: Controller) -> None:
     assert state.winner(Key("global", "nodes/n1", DESIRED_STATE)) is None
     winner = state.winner(Key("global", "nodes/n2", DESIRED_STATE))
     assert winner is not None
-    assert winner.body().target_version == "v1"
+    assert winner.body().components["app"].target_version == "v1"
 
 
 async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Controller) -> None:
@@ -256,5 +257,5 @@ async def test_decision_that_runs_again_tells_of_its_last_run_only(
 
     assert reply.results[0].status.code == code_pb2.OK
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n0"))).node
-    assert node.desired_state.target_version == "v1"
+    assert node.desired_state.components["app"].target_version == "v1"
     assert node.etag == reply.results[0].etag

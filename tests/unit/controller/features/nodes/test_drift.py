@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
@@ -28,7 +29,7 @@ def soon(seconds: int = 3600) -> Timestamp:
 async def create_node(root: Controller, node_id: str, domain: str = "", version: str = "") -> None:
     request = node_pb2.CreateNodeRequest(node_id=node_id, domain=domain)
     if version:
-        request.desired_state.target_version = version
+        request.desired_state.components["app"].target_version = version
     await root.stub.CreateNode(request)
 
 
@@ -37,7 +38,7 @@ async def report(root: Controller, node_id: str, domain: str = "global", **actua
     config = actual.pop("config", None)
     body = node_pb2.ActualState(**actual)
     if config is not None:
-        body.configuration.update(config)
+        body.components["app"].configuration.update(config)
     await root.replica.journal().submit(
         lambda p: p.write(
             domain, f"nodes/{node_id}", ACTUAL_STATE, body, principal=f"node:{node_id}"
@@ -61,8 +62,8 @@ async def drifting(root: Controller) -> Controller:
     """A controller with a node in spec, one that drifts in its version, and one that never reported."""
     for node_id in ("exact", "old", "silent"):
         await create_node(root, node_id, version="1.4.7")
-    await report(root, "exact", reported_version="1.4.7")
-    await report(root, "old", reported_version="1.3.0")
+    await report(root, "exact", components=running_app("1.4.7"))
+    await report(root, "old", components=running_app("1.3.0"))
     return root
 
 
@@ -101,7 +102,7 @@ async def test_domains_are_shown_as_a_heat_map(drifting: Controller) -> None:
     creation.spec.parent = "global"
     await drifting.stub.CreateDomain(creation)
     await create_node(drifting, "far", domain="region-a", version="3.0.0")
-    await report(drifting, "far", domain="region-a", reported_version="1.0.0")
+    await report(drifting, "far", domain="region-a", components=running_app("1.0.0"))
 
     reply = await drifting.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY))
 
@@ -125,7 +126,7 @@ async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controll
     waived = await drifting.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
             name="nodes/old",
-            field="target_version",
+            field="components.app.target_version",
             reason="the new one fails on this board",
             expire_time=soon(),
             etag=etag,
@@ -139,13 +140,13 @@ async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controll
     assert (held.principal, held.accepted_value.string_value) == ("user:anonymous", "1.3.0")
     assert await ids(drifting, filter="drift.state = DRIFTING") == []
 
-    await report(drifting, "old", reported_version="1.2.0")
+    await report(drifting, "old", components=running_app("1.2.0"))
     assert (await node(drifting, "old")).drift.state == DRIFTING
-    await report(drifting, "old", reported_version="1.3.0")
+    await report(drifting, "old", components=running_app("1.3.0"))
 
     revoked = await drifting.stub.RevokeDriftWaiver(
         node_pb2.RevokeDriftWaiverRequest(
-            name="nodes/old", field="target_version", etag=waived.node.etag
+            name="nodes/old", field="components.app.target_version", etag=waived.node.etag
         )
     )
     assert revoked.node.drift.state == DRIFTING
@@ -155,7 +156,7 @@ async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controll
 async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Controller) -> None:
     request = node_pb2.WaiveDriftRequest(
         name="nodes/old",
-        field="target_version",
+        field="components.app.target_version",
         reason="r",
         expire_time=soon(),
         request_id="w1",
@@ -184,7 +185,7 @@ async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Co
             "expire_time",
         ),
         (
-            {"field": "configuration.a"},
+            {"field": "components.app.configuration.a"},
             grpc.StatusCode.FAILED_PRECONDITION,
             "configuration.a",
         ),
@@ -197,7 +198,7 @@ async def test_a_waiver_that_cannot_be_is_refused(
 ) -> None:
     given: dict[str, Any] = {
         "name": "nodes/old",
-        "field": "target_version",
+        "field": "components.app.target_version",
         "reason": "r",
         "expire_time": soon(),
     } | fields
@@ -207,7 +208,9 @@ async def test_a_waiver_that_cannot_be_is_refused(
 
 
 async def test_a_waiver_that_is_not_there_cannot_be_revoked(drifting: Controller) -> None:
-    request = node_pb2.RevokeDriftWaiverRequest(name="nodes/old", field="target_version")
+    request = node_pb2.RevokeDriftWaiverRequest(
+        name="nodes/old", field="components.app.target_version"
+    )
     code, _, text = await refusal(drifting.stub.RevokeDriftWaiver(request))
     assert code == grpc.StatusCode.NOT_FOUND
     assert "waived are: none" in text
@@ -219,7 +222,7 @@ async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:
     await drifting.stub.CreateDomain(creation)
     await drifting.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
-            name="nodes/old", field="target_version", reason="r", expire_time=soon()
+            name="nodes/old", field="components.app.target_version", reason="r", expire_time=soon()
         )
     )
     await drifting.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/old", domain="region-a"))
@@ -236,7 +239,7 @@ async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Controller) ->
     assert (first.changed.id, first.changed.drift.score) == ("old", 2.0)
     assert (await anext(steps)).bookmark
 
-    spec = policy_pb2.PolicySpec(target_version="9.0.0", enforced=True)
+    spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
     await drifting.stub.CreatePolicy(
         policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
     )
@@ -254,7 +257,7 @@ async def test_a_watch_says_when_a_drift_has_healed(drifting: Controller) -> Non
     steps = aiter(watch)
     assert (await anext(steps)).changed.id == "old"
     assert (await anext(steps)).bookmark
-    await report(drifting, "old", reported_version="1.4.7")
+    await report(drifting, "old", components=running_app("1.4.7"))
     removed = await anext(steps)
     assert removed.deleted == "nodes/old"
     assert removed.cause == reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
@@ -282,7 +285,7 @@ async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: C
             token = step.resume_token
             break
     first.cancel()
-    spec = policy_pb2.PolicySpec(target_version="9.0.0", enforced=True)
+    spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
     await drifting.stub.CreatePolicy(
         policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
     )

@@ -22,6 +22,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.storage.retention import Superseded, shorten
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
+from tests.components import app, running_app
 from tests.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
@@ -33,7 +34,7 @@ OK = node_pb2.RUNTIME_HEALTH_OK
 
 def state(version: str = "1.0", **components: str) -> node_pb2.ActualState:
     """A healthy report. Updates are written as "2:SOAKING 1:FAILED": start time and state, the newest first."""
-    made = node_pb2.ActualState(reported_version=version, runtime={"health": OK})
+    made = node_pb2.ActualState(components=running_app(version), runtime={"health": OK})
     for name, updates in components.items():
         component = made.components.add(name=name, version=version, health=OK)
         for start, word in (each.split(":") for each in updates.split()):
@@ -51,7 +52,7 @@ async def transit(root: Controller, word: str, **details: Any) -> None:
 
 @pytest.fixture
 async def active(root: Controller) -> Controller:
-    creation = node_pb2.CreateNodeRequest(node_id="n1", desired_state={"target_version": "1.0"})
+    creation = node_pb2.CreateNodeRequest(node_id="n1", desired_state={"components": app("1.0")})
     await root.stub.CreateNode(creation)
     await transit(root, "ENROLL")
     await transit(root, "ACTIVATE")
@@ -148,7 +149,7 @@ async def test_changes_select_by_the_recorded_phase(
 async def test_the_last_good_state_is_the_last_report_or_what_it_carries(
     active: Controller,
 ) -> None:
-    damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(reported_version="2.0")
+    damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(components=running_app("2.0"))
     damaged.components[0].damage = "a file is missing"
     for bad in (damaged, unmeasured, state("2.0", app="1:SOAKING"), state("2.0", app="1:STUCK")):
         await report(active, bad)

@@ -17,6 +17,7 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, report
 
@@ -35,9 +36,9 @@ async def explain(root: Controller, field: str) -> node_pb2.ExplainNodeResponse:
 
 async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
-    policy.spec.target_version = "2.0.0"
+    policy.spec.components["app"].target_version = "2.0.0"
     await upgraded.stub.CreatePolicy(policy)
-    declared = node_pb2.DesiredState(target_version="1.4.9")
+    declared = node_pb2.DesiredState(components=app("1.4.9"))
     await upgraded.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared))
     )
@@ -69,7 +70,7 @@ async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Co
 async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Controller) -> None:
     for name, priority in (("b", 1), ("z", 0), ("a", 0)):
         policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id=name)
-        policy.spec.target_version = f"2.0.{priority}"
+        policy.spec.components["app"].target_version = f"2.0.{priority}"
         policy.spec.priority = priority
         await upgraded.stub.CreatePolicy(policy)
     chain = (await explain(upgraded, "target_version")).chain
@@ -82,8 +83,8 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Co
     change = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name="domains/global/policies/b")
     )
-    change.policy.spec.target_version = "2.0.9"
-    change.update_mask.paths[:] = ["spec.target_version", "spec.priority"]
+    change.policy.spec.components["app"].target_version = "2.0.9"
+    change.update_mask.paths[:] = ["spec.components", "spec.priority"]
     await upgraded.stub.UpdatePolicy(change)
     chain = (await explain(upgraded, "target_version")).chain
     assert all("it was written later" in step.note for step in chain)
@@ -93,14 +94,16 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
     upgraded: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
-    policy.spec.target_version, policy.spec.version = "2.0.0", "p2"
-    policy.spec.configuration.update(
+    policy.spec.components["app"].target_version, policy.spec.version = "2.0.0", "p2"
+    policy.spec.components["app"].configuration.update(
         {"stir": {"mode": "enforce", "a.b": 1}, "constraints": {"x": 1}}
     )
     policy.spec.components["agent"].target_version = "1.5"
     policy.spec.components["agent"].configuration.update({"log": "debug"})
     await upgraded.stub.CreatePolicy(policy)
-    actual = node_pb2.ActualState(reported_version="1.0.0", policy="other", policy_version="p1")
+    actual = node_pb2.ActualState(
+        components=running_app("1.0.0"), policy="other", policy_version="p1"
+    )
     actual.components.add(name="agent", version="1.4")
     await report(upgraded, actual, ACTUAL_STATE)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
@@ -150,7 +153,7 @@ async def test_of_a_losing_value_the_one_reason_is_told(
 ) -> None:
     def decide(proposal: Proposal) -> None:
         for version, claims in (("lost", loser), ("won", winner)):
-            desired = node_pb2.DesiredState(target_version=version)
+            desired = node_pb2.DesiredState(components=app(version))
             proposal.write(
                 "global", NODE, DESIRED_STATE, desired, principal="user:a", context=(), **claims
             )
@@ -178,7 +181,7 @@ async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Con
 
 
 async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -> None:
-    declared = node_pb2.DesiredState(target_version="1.4.9")
+    declared = node_pb2.DesiredState(components=app("1.4.9"))
     await upgraded.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared))
     )

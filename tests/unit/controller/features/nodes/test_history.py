@@ -24,6 +24,7 @@ from souverix.v1 import (
     observation_pb2,
     policy_pb2,
 )
+from tests.components import running_app
 from tests.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
@@ -172,9 +173,9 @@ async def test_a_made_up_token_is_refused(upgraded: Controller) -> None:
 async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
-    policy.spec.target_version = "1.0.0"
+    policy.spec.components["app"].target_version = "1.0.0"
     await root.stub.CreatePolicy(policy)
-    await report(root, node_pb2.ActualState(reported_version="1.0.0"))
+    await report(root, node_pb2.ActualState(components=running_app("1.0.0")))
     await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
@@ -182,10 +183,10 @@ async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
     change = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name="domains/global/policies/base")
     )
-    change.policy.spec.target_version = "2.0.0"
+    change.policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.UpdatePolicy(change)
     for number in range(5):
-        await report(root, node_pb2.ActualState(reported_version=f"1.1.{number}"))
+        await report(root, node_pb2.ActualState(components=running_app(f"1.1.{number}")))
 
     request = node_pb2.GetNodeRequest(name=NODE, as_of_time=then)
     node = (await root.stub.GetNode(request)).node

@@ -7,6 +7,7 @@ import grpc
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
@@ -17,7 +18,7 @@ async def register(root: Controller, *ids: str, tags: list[str] | None = None) -
         node_pb2.CreateNodeRequest(
             node_id=node_id,
             spec=node_pb2.NodeSpec(tags=tags or []),
-            desired_state=node_pb2.DesiredState(target_version="1.4.10"),
+            desired_state=node_pb2.DesiredState(components=app("1.4.10")),
         )
         for node_id in ids
     ]
@@ -26,7 +27,7 @@ async def register(root: Controller, *ids: str, tags: list[str] | None = None) -
 
 
 async def report(root: Controller, node: str, version: str) -> None:
-    body = node_pb2.ActualState(reported_version=version)
+    body = node_pb2.ActualState(components=running_app(version))
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal=f"node:{node}")
     )
@@ -81,7 +82,7 @@ async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(
     root: Controller,
 ) -> None:
     desired = node_pb2.DesiredState()
-    desired.configuration.update({"text": "x" * 60_000})
+    desired.components["app"].configuration.update({"text": "x" * 60_000})
     names = [f"n{number:02}" for number in range(50)]
     await asyncio.gather(
         *(
@@ -172,7 +173,7 @@ async def test_deleted_nodes_are_gone_and_modes_are_found(root: Controller) -> N
 async def test_lists_and_watches_show_the_version_that_a_policy_demands(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="a"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
-    policy.spec.target_version = "2.0.0"
+    policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.CreatePolicy(policy)
     [node] = (await listed(root)).nodes
     assert node.effective_desired_state.desired_state.target_version == "2.0.0"

@@ -15,6 +15,7 @@ from souverix.v1 import (
     reconnect_pb2,
     supply_chain_pb2,
 )
+from tests.components import running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
@@ -129,7 +130,7 @@ async def test_negative_page_size_and_unknown_domain_are_refused(root: Controlle
 async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     await report(root, "n1", INVENTORY, observation_pb2.Inventory(hostname="h1"))
-    await report(root, "n1", ACTUAL_STATE, node_pb2.ActualState(reported_version="v1"))
+    await report(root, "n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("v1")))
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     seen = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["inventory", "actual_state"])

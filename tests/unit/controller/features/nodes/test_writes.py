@@ -11,6 +11,7 @@ from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 
@@ -28,7 +29,7 @@ async def test_created_node_is_shown_with_its_facts(root: Controller) -> None:
         node_pb2.CreateNodeRequest(
             node_id="n1",
             spec=node_pb2.NodeSpec(display_name="one", tags=["a"]),
-            desired_state=node_pb2.DesiredState(target_version="v1"),
+            desired_state=node_pb2.DesiredState(components=app("v1")),
         )
     )
 
@@ -40,7 +41,7 @@ async def test_created_node_is_shown_with_its_facts(root: Controller) -> None:
         1,
     )
     assert node.spec.display_name == "one"
-    assert node.desired_state.target_version == "v1"
+    assert node.desired_state.components["app"].target_version == "v1"
     assert node.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
     assert node.authority.master_of_record == "global-control"
     assert node.HasField("create_time")
@@ -184,7 +185,7 @@ async def test_stale_etag_is_refused_and_the_present_one_named(root: Controller)
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(
                 name="nodes/n1",
-                desired_state=node_pb2.DesiredState(target_version="v2"),
+                desired_state=node_pb2.DesiredState(components=app("v2")),
                 etag=old.etag,
             )
         )
@@ -205,25 +206,27 @@ async def test_stale_etag_is_refused_and_the_present_one_named(root: Controller)
 async def test_configuration_gets_its_hash(root: Controller) -> None:
     await create(root)
     desired = node_pb2.DesiredState(config_name="c1")
-    desired.configuration.update({"b": 1, "a": [True, None, "ü"]})
+    desired.components["app"].configuration.update({"b": 1, "a": [True, None, "ü"]})
 
     reply = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
     )
 
-    assert reply.node.desired_state.config_hash == configuration_hash(desired.configuration)
+    assert reply.node.desired_state.config_hash == configuration_hash(
+        desired.components["app"].configuration
+    )
     assert reply.node.authority.HasField("last_authoritative_update_time")
 
 
 async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Controller) -> None:
     desired = node_pb2.DesiredState()
-    desired.configuration.update({"a": 1})
+    desired.components["app"].configuration.update({"a": 1})
     node = await create(root, desired_state=desired)
 
-    node.desired_state.configuration.update({"a": 2})
+    node.desired_state.components["app"].configuration.update({"a": 2})
     changed = node_pb2.UpdateNodeRequest(node=node, update_mask=WHOLE)
     node = (await root.stub.UpdateNode(changed)).node
-    expected = configuration_hash(node.desired_state.configuration)
+    expected = configuration_hash(node.desired_state.components["app"].configuration)
     assert node.desired_state.config_hash == expected
 
     node.desired_state.ClearField("configuration")
@@ -232,7 +235,7 @@ async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Contro
 
 
 async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Controller) -> None:
-    await create(root, desired_state=node_pb2.DesiredState(target_version="v1"))
+    await create(root, desired_state=node_pb2.DesiredState(components=app("v1")))
 
     reply = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
@@ -244,8 +247,8 @@ async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Contr
 
 
 async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
-    declared = node_pb2.DesiredState(target_version="v1", config_name="c1")
-    declared.configuration.update({"b": 1})
+    declared = node_pb2.DesiredState(components=app("v1"), config_name="c1")
+    declared.components["app"].configuration.update({"b": 1})
     before = (await create(root, desired_state=declared)).desired_state
 
     def change(mask: list[str] | None = None, **fields: Any) -> Any:
@@ -254,14 +257,14 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
         )
         return root.stub.UpdateNode(request)
 
-    after = (await change(desired_state=node_pb2.DesiredState(target_version="v2"))).node
+    after = (await change(desired_state=node_pb2.DesiredState(components=app("v2")))).node
     expected = node_pb2.DesiredState()
     expected.CopyFrom(before)
-    expected.target_version = "v2"
+    expected.components["app"].target_version = "v2"
     assert after.desired_state == expected
 
-    cleared = (await change(["desired_state.configuration"])).node.desired_state
-    assert cleared == node_pb2.DesiredState(target_version="v2", config_name="c1")
+    cleared = (await change(["desired_state.components"])).node.desired_state
+    assert cleared == node_pb2.DesiredState(components=app("v2"), config_name="c1")
 
     code, info, _ = await refusal(change())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
@@ -271,13 +274,13 @@ async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Controller
     await create(root, desired_state=node_pb2.DesiredState(policy="base"))
     item = node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(
-            name="nodes/n1", desired_state=node_pb2.DesiredState(target_version="v2")
+            name="nodes/n1", desired_state=node_pb2.DesiredState(components=app("v2"))
         )
     )
     await root.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=[item]))
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
-    assert node.desired_state == node_pb2.DesiredState(policy="base", target_version="v2")
+    assert node.desired_state == node_pb2.DesiredState(policy="base", components=app("v2"))
 
 
 async def test_request_id_of_another_request_is_refused(root: Controller) -> None:
@@ -359,9 +362,9 @@ async def test_autonomy_is_asked_for_what_is_written(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         config = node_pb2.DesiredState()
-        config.configuration.update({"a": 1})
-        both = node_pb2.DesiredState(target_version="v2")
-        both.configuration.update({"a": 1})
+        config.components["app"].configuration.update({"a": 1})
+        both = node_pb2.DesiredState(components=app("v2"))
+        both.components["app"].configuration.update({"a": 1})
         await create(zone)
 
         allowed = await zone.stub.UpdateNode(
@@ -371,7 +374,7 @@ async def test_autonomy_is_asked_for_what_is_written(tmp_path: Path) -> None:
         assert allowed.receipt.unconfirmed
         assert allowed.node.unconfirmed
         assert not allowed.node.authority.HasField("last_authoritative_update_time")
-        for desired in (node_pb2.DesiredState(target_version="v2"), both):
+        for desired in (node_pb2.DesiredState(components=app("v2")), both):
             code, info, _ = await refusal(
                 zone.stub.UpdateNode(
                     node_pb2.UpdateNodeRequest(

@@ -10,6 +10,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from federation.events.aspects import POLICY
 from federation.writes.domains import full_autonomy
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served
 from tools.lab.waiting import DEADLINE_S
@@ -74,8 +75,8 @@ async def test_stale_etag_is_refused(root: Controller) -> None:
 
 
 async def test_a_new_title_costs_a_policy_nothing_else(root: Controller) -> None:
-    spec = policy_pb2.PolicySpec(target_version="2", enforced=True, tags=["lab"])
-    spec.configuration.update({"mode": "on"})
+    spec = policy_pb2.PolicySpec(components=app("2"), enforced=True, tags=["lab"])
+    spec.components["app"].configuration.update({"mode": "on"})
     create_ = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
     await root.stub.CreatePolicy(create_)
 
@@ -100,7 +101,7 @@ async def test_updates_of_different_fields_at_once_all_stay(root: Controller) ->
     await create(root)
     specs = [
         policy_pb2.PolicySpec(display_name="Title"),
-        policy_pb2.PolicySpec(target_version="2"),
+        policy_pb2.PolicySpec(components=app("2")),
         policy_pb2.PolicySpec(tags=["lab"]),
     ]
     await asyncio.gather(
@@ -114,7 +115,7 @@ async def test_updates_of_different_fields_at_once_all_stay(root: Controller) ->
 
     got = (await root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME))).policy
     assert got.spec == policy_pb2.PolicySpec(
-        version="v1", display_name="Title", target_version="2", tags=["lab"]
+        version="v1", display_name="Title", components=app("2"), tags=["lab"]
     )
 
 
@@ -247,7 +248,7 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
             domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="x")
         )
         versioned = policy_pb2.CreatePolicyRequest(
-            domain="edge-a1", policy_id="p2", spec=policy_pb2.PolicySpec(target_version="v2")
+            domain="edge-a1", policy_id="p2", spec=policy_pb2.PolicySpec(components=app("v2"))
         )
 
         reply = await zone.stub.CreatePolicy(plain)
@@ -288,7 +289,7 @@ async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path)
 
 
 async def test_advice_about_a_policy_looks_at_the_nodes_that_follow_it(root: Controller) -> None:
-    spec = policy_pb2.PolicySpec(target_version="2.0")
+    spec = policy_pb2.PolicySpec(components=app("2.0"))
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
     await root.stub.CreatePolicy(request)
 
@@ -309,5 +310,5 @@ async def test_advice_about_a_policy_looks_at_the_nodes_that_follow_it(root: Con
         ("2.0", node_pb2.RUNTIME_HEALTH_FAILED, advice_pb2.ADVICE_UNSAFE),
     ):
         runtime = node_pb2.RuntimeState(health=health)
-        await report(root, node_pb2.ActualState(reported_version=version, runtime=runtime))
+        await report(root, node_pb2.ActualState(components=running_app(version), runtime=runtime))
         assert "1" in await advised(expected)

@@ -38,6 +38,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import (
     ADMIN,
@@ -55,7 +56,7 @@ from tests.unit.controller.rpc.cut_off_zone import (
 
 NODE = "nodes/n1"
 PINNED: dict[str, Any] = {"tags": ["pci"], "component_type": "gateway"}
-MINE = {"target_version": "mine"}
+MINE = {"components": app("mine")}
 LEAVING = "taking a node out of the enforced domains/.*/policies/pin"
 READING = "needs the role viewer over domain global"
 
@@ -67,10 +68,14 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
     """The root enforces "pin" on n1, and has the policy "core" for other nodes."""
     async with cut_off_zone(tmp_path) as zone:
         pin = policy_pb2.PolicySpec(
-            enforced=True, tags=["pci"], target_version="pinned", configuration={"mode": "strict"}
+            enforced=True,
+            tags=["pci"],
+            components=app("pinned", {"mode": "strict"}),
         )
         await zone.declare(Key(ROOT, "policies/pin", POLICY), pin)
-        core = policy_pb2.PolicySpec(tags=["core"], configuration={"token": "of-the-root"})
+        core = policy_pb2.PolicySpec(
+            tags=["core"], components=app(configuration={"token": "of-the-root"})
+        )
         await zone.declare(Key(ROOT, "policies/core", POLICY), core)
         await create(zone, FLEET_ADMIN, "n1", spec=PINNED)
         yield zone
@@ -256,12 +261,15 @@ async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
             enforced=True,
             tags=["pci" if name == "pin" else name],
             priority=priority,
-            configuration=document,
+            components=app(configuration=document),
             configuration_mode=node_pb2.CONFIGURATION_MODE_MERGE,
         )
         await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
     for mode, tls in (("CONFIGURATION_MODE_MERGE", None), ("CONFIGURATION_MODE_REPLACE", "off")):
-        state = {"configuration": {"tls": tls, "debug": 1, "own": 1}, "configuration_mode": mode}
+        state = {
+            "components": app(configuration={"tls": tls, "debug": 1, "own": 1}),
+            "configuration_mode": mode,
+        }
         await update(zone, ADMIN, "desired_state", desired_state=state)
         await lay(
             zone,
@@ -271,7 +279,10 @@ async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
             configuration_mode="CONFIGURATION_MODE_MERGE",
         )
         desired = effective_state(zone.here.state, ZONE, NODE).desired
-        assert MessageToDict(desired.configuration) == {"tls": {"on": True}, "own": 1}
+        assert MessageToDict(desired.components["app"].configuration) == {
+            "tls": {"on": True},
+            "own": 1,
+        }
         assert not desired.components
     await command(zone, OPERATOR, document={"tls": {"on": True, "port": 1}})
     await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
@@ -285,7 +296,7 @@ async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
 
 
 async def test_an_enforced_policy_of_higher_priority_is_no_way_out(zone: CutOffZone) -> None:
-    lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, target_version="lab")
+    lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, components=app("lab"))
     await zone.declare(Key(ROOT, "policies/lab", POLICY), lab)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})

@@ -17,6 +17,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2
+from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
@@ -36,7 +37,11 @@ NODES: dict[str, dict[str, Any]] = {
     "plain-2": {},
     "laid": {},
     "tagged": {"spec": {"tags": ["lab"]}},
-    "own": {"desired_state": {"target_version": "0.9", "configuration": {"a": 9}}},
+    "own": {
+        "desired_state": {
+            "components": app("0.9", {"a": 9}),
+        }
+    },
     "naming": {"desired_state": {"policy": "q"}},
 }
 
@@ -44,7 +49,12 @@ NODES: dict[str, dict[str, Any]] = {
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as served:
-        await create(served, "domains/region/policies/q", tags=["core"], configuration={"c": 1})
+        await create(
+            served,
+            "domains/region/policies/q",
+            tags=["core"],
+            components=app(configuration={"c": 1}),
+        )
         for node, fields in NODES.items():
             await add_node(served, node, **fields)
         yield served
@@ -68,17 +78,21 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
         state.config_hash = ""
         return state
 
-    chance, specs = random.Random(1), dict[str, Any]({NAME: {"target_version": "1"}})
+    chance, specs = random.Random(1), dict[str, Any]({NAME: {"components": app("1")}})
     await create(served, NAME, **specs[NAME])
-    target = {"target_version": "2.0", "configuration": {"b": 7}}
+    target = {
+        "components": app("2.0", {"b": 7}),
+    }
     await start(served, target=target, node_filter="id = laid")
     await until(lambda: version_of(served, "laid") == "2.0")
     names = [NAME, "domains/zone/policies/q", "domains/region/policies/p"]
     for step in range(40):
         name = chance.choice(names) if step else NAME
         spec: Any = {
-            "target_version": chance.choice(["", "1", "3"]),
-            "configuration": {key: chance.randrange(2) for key in chance.sample("abc", 2)},
+            "components": app(
+                chance.choice(["", "1", "3"]),
+                {key: chance.randrange(2) for key in chance.sample("abc", 2)},
+            ),
             "configuration_mode": chance.randrange(3),
             "priority": chance.randrange(2),
             "enforced": chance.random() < 0.25,
@@ -116,8 +130,13 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
 
 async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
     stronger = "domains/region/policies/strict"
-    await create(served, stronger, enforced=True, tags=["lab"], target_version="5")
-    shown = await preview(served, spec={"target_version": "1", "configuration": {"a": 1, "b": 1}})
+    await create(served, stronger, enforced=True, tags=["lab"], components=app("5"))
+    shown = await preview(
+        served,
+        spec={
+            "components": app("1", {"a": 1, "b": 1}),
+        },
+    )
     assert {(e.field, e.overruled_by, *e.nodes) for e in shown.effects if e.overruled_by} == {
         ("target_version", stronger, "tagged"),
         ("target_version", "node", "own"),
@@ -129,10 +148,12 @@ async def test_it_shows_no_secret_and_no_policy_that_the_caller_may_not_read(
     served: Controller,
 ) -> None:
     await create(served, NAME, tags=["lab"])
-    secret = policy_pb2.PolicySpec(tags=["lab"], configuration={"key": f"{PREFIX}abc"})
+    secret = policy_pb2.PolicySpec(
+        tags=["lab"], components=app(configuration={"key": f"{PREFIX}abc"})
+    )
     await write(served, Key("zone", "policies/p", POLICY), secret)
     assert [each.old_value for each in (await preview(served)).effects] == ['"(hidden)"']
-    await create(served, "domains/zone/policies/q", target_version="1")
+    await create(served, "domains/zone/policies/q", components=app("1"))
     for name, by in (("domains/zone/policies/q", ALICE), (NAME, OLGA)):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await preview(served, name, by)
@@ -144,6 +165,6 @@ async def test_it_counts_the_nodes_that_it_has_not_examined(
     served: Controller, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(effects, limit, value)
-    shown = await preview(served, spec={"target_version": "1"})
+    shown = await preview(served, spec={"components": app("1")})
     assert (shown.changed_node_count, shown.examined_node_count, shown.node_count) == (3, 3, 6)
     assert not (await preview(served, "domains/other/policies/p", spec={})).ByteSize()

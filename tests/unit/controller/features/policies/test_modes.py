@@ -9,6 +9,7 @@ import pytest
 
 from federation.events.aspects import DESIRED_STATE
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import (
     add_nodes,
@@ -19,8 +20,8 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
 MERGE, REPLACE = node_pb2.CONFIGURATION_MODE_MERGE, node_pb2.CONFIGURATION_MODE_REPLACE
-OWN = {"configuration": {"own": 1}}
-MASKS = [[], ["*"], ["desired_state"], ["desired_state.configuration"]]
+OWN = {"components": app(configuration={"own": 1})}
+MASKS = [[], ["*"], ["desired_state"], ["desired_state.components"]]
 
 
 async def declare(root: Controller, node: str, mask: list[str], **state: Any) -> int:
@@ -35,7 +36,7 @@ async def test_a_first_configuration_merges_and_later_ones_keep_the_mode(
     root: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(
-        domain=ROOT, policy_id="base", spec={"configuration": {"base": 1}}
+        domain=ROOT, policy_id="base", spec={"components": app(configuration={"base": 1})}
     )
     assert (await root.stub.CreatePolicy(policy)).policy.spec.configuration_mode == MERGE
     await add_nodes(root, *(f"n{number}" for number in range(len(MASKS))))
@@ -43,10 +44,10 @@ async def test_a_first_configuration_merges_and_later_ones_keep_the_mode(
     for number, mask in enumerate(MASKS):
         node = f"n{number}"
         assert await declare(root, node, mask, **OWN) == MERGE
-        assert dict(desired(root, node).configuration) == {"base": 1, "own": 1}
+        assert dict(desired(root, node).components["app"].configuration) == {"base": 1, "own": 1}
         assert await declare(root, node, [], configuration_mode=REPLACE) == REPLACE
         assert await declare(root, node, mask, **OWN) == REPLACE
-        assert dict(desired(root, node).configuration) == {"own": 1}
+        assert dict(desired(root, node).components["app"].configuration) == {"own": 1}
 
 
 async def test_a_batch_and_a_component_get_the_mode_and_a_repeated_request_is_recognised(

@@ -18,6 +18,7 @@ from federation.events.aspects import ARTIFACT, POLICY
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
 
@@ -29,7 +30,7 @@ FILES: dict[str, Any] = {"souverix/files": {"a": ""}}
 async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
     async with cut_off_zone(tmp_path) as zone:
         for name, tags in (("base", []), ("core", ["core"])):
-            spec = policy_pb2.PolicySpec(tags=tags, configuration={name: 1})
+            spec = policy_pb2.PolicySpec(tags=tags, components=app(configuration={name: 1}))
             await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
         request = node_pb2.CreateNodeRequest(node_id="n1", spec={"labels": {"site": "lyon"}})
         await NodeWrites(zone.here.replica).create_node(request, ADMIN)
@@ -47,7 +48,7 @@ async def test_a_preview_is_what_the_write_then_gives(zone: CutOffZone) -> None:
         (e, p) for e in (False, True) for p in (2, 2, 1, 3)
     ):
         spec = policy_pb2.PolicySpec(
-            enforced=enforced, priority=priority, configuration={"n": number}
+            enforced=enforced, priority=priority, components=app(configuration={"n": number})
         )
         shown = await preview(
             zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}]
@@ -58,7 +59,9 @@ async def test_a_preview_is_what_the_write_then_gives(zone: CutOffZone) -> None:
 
 
 async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> None:
-    assert await preview(zone, OPERATOR, desired_state={"configuration": {"own": 2}}) == {
+    assert await preview(
+        zone, OPERATOR, desired_state={"components": app(configuration={"own": 2})}
+    ) == {
         "base": 1,
         "own": 2,
     }

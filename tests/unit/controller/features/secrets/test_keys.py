@@ -27,6 +27,7 @@ from souverix.trust.secret_messages import check_domain_key, desired_state_diges
 from souverix.trust.secret_values import decrypted, encrypted, id_of
 from souverix.v1 import secret_pb2, signing_key_pb2
 from tests.certificates import CertificateTree
+from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
@@ -245,7 +246,7 @@ async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> No
     root = tree["global"]
     for domain in ("t1", "t2"):
         await call(root, "CreateDomain", domain_id=domain, spec={"parent": "global"})
-    values = {"configuration": {"password": secret_for(await key_of(root, "t1"))}}
+    values = {"components": app(configuration={"password": secret_for(await key_of(root, "t1"))})}
     writes: dict[str, Any] = {
         "CreatePolicy": {"policy_id": "p", "spec": values},
         "CreateRollout": {"rollout_id": "r", "spec": {"target": {"components": {"db": values}}}},

@@ -35,6 +35,7 @@ from souverix.v1 import (
     rollout_pb2,
     supply_chain_pb2,
 )
+from tests.components import app, running_app
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     PAYLOAD,
@@ -52,7 +53,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 def wanting(version: str) -> node_pb2.DesiredState:
-    return node_pb2.DesiredState(target_version=version)
+    return node_pb2.DesiredState(components=app(version))
 
 
 async def create_node(root: Controller, node: str, version: str = "", component: str = "") -> Any:
@@ -91,7 +92,7 @@ async def test_closed_gate_admits_verified_versions_only(
     for version in ("1.4.7", "souverix-rempart-1.4.7"):
         await desire(root, "n1", version)
         effective = await effective_of(root, "n1")
-        assert effective.desired_state.target_version == version
+        assert effective.desired_state.components["app"].target_version == version
         assert not effective.held_back
     for call, words in (
         (desire(root, "n1", "1.4.8"), "UNSIGNED"),
@@ -106,11 +107,11 @@ async def test_closed_gate_admits_verified_versions_only(
         )
         assert words in message
     policy = policy_pb2.CreatePolicyRequest(
-        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(target_version="9.9")
+        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=app("9.9"))
     )
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
-    policy.spec.target_version = "1.4.7"
+    policy.spec.components["app"].target_version = "1.4.7"
     policy.spec.components["agent"].target_version = "1.4.7"
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
@@ -147,7 +148,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
 
     for part in (
         {"target_version": "6.6", "payload_digest": UNSIGNED},
-        {"target_version": "6.6"},
+        {"components": app("6.6")},
         {"target_version": "1.4.7", "payload_digest": UNSIGNED},
         {"payload_digest": UNSIGNED},
     ):
@@ -185,7 +186,7 @@ async def test_open_gate_admits_everything(
 ) -> None:
     await verify_controller(root, enforcement=mode)
     await create_node(root, "n1", "9.9")
-    assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
+    assert (await effective_of(root, "n1")).desired_state.components["app"].target_version == "9.9"
 
 
 async def test_version_that_came_by_another_way_is_held_back_where_it_would_govern(
@@ -200,7 +201,7 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
 
     effective = await effective_of(root, "n1")
 
-    assert effective.desired_state.target_version == ""
+    assert effective.desired_state.components["app"].target_version == ""
     assert not effective.desired_state.components["agent"].target_version
     assert [(h.component, h.version, h.declared_by) for h in effective.held_back] == [
         ("", "9.9", "nodes/n1"),
@@ -214,11 +215,11 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     declared = spec(enveloped(builder, provenance()))
     declared.version = "9.9"
     await create(root, declared)
-    assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
+    assert (await effective_of(root, "n1")).desired_state.components["app"].target_version == "9.9"
 
     await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     effective = await effective_of(root, "n1")
-    assert effective.desired_state.target_version == ""
+    assert effective.desired_state.components["app"].target_version == ""
     assert "judged anew" in effective.held_back[0].reason or "UNVERIFIABLE" in (
         effective.held_back[0].reason
     )
@@ -278,7 +279,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
 
 
 async def run_version(root: Controller, node: str, version: str) -> None:
-    body = node_pb2.ActualState(reported_version=version)
+    body = node_pb2.ActualState(components=running_app(version))
     body.components.add(name=spec().component, version=version, digest=spec().digest)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")

@@ -39,6 +39,7 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tests.unit.controller.unlinked_federation import federation_in
@@ -46,7 +47,7 @@ from tools.lab.waiting import until
 
 A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
 FOR_EVER = "one release for ever"
-V2 = node_pb2.DesiredState(target_version="2.0")
+V2 = node_pb2.DesiredState(components=app("2.0"))
 
 
 @pytest.fixture
@@ -127,7 +128,7 @@ async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.Artifact
 
 async def policy(at: Controller, domain: str) -> None:
     request = policy_pb2.CreatePolicyRequest(
-        domain=domain, policy_id="p", spec={"target_version": "2.0"}
+        domain=domain, policy_id="p", spec={"components": app("2.0")}
     )
     await at.stub.CreatePolicy(request)
 
@@ -214,12 +215,15 @@ async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
         )
         assert sent(top, "za").payload_digest == A
         await top.write(Key("global", "rollouts/r", EXISTENCE), facts_pb2.Existence(exists=True))
-        spec = rollout_pb2.RolloutSpec(action={"apply_config": {"target_version": "2.0"}})
+        spec = rollout_pb2.RolloutSpec(action={"apply_config": {"components": app("2.0")}})
         await top.write(Key("global", "rollouts/r", ROLLOUT), spec)
         attempts = facts_pb2.NodeAttempts(count=1)
         attempts.attempts.add(rollout="domains/global/rollouts/r", command_id="c1")
         await top.write(Key("za", "nodes/za", NODE_ATTEMPTS), attempts)
-    assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == ("2.0", "")
+    assert (sent(top, "za").components["app"].target_version, sent(top, "za").payload_digest) == (
+        "2.0",
+        "",
+    )
     await create(top, "global/app", release(B))
     assert sent(top, "za").payload_digest == B
 

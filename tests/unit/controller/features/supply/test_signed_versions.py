@@ -13,6 +13,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
 from souverix.v1 import artifact_pb2, node_pb2
+from tests.components import app
 from tests.unit.controller.features.supply.signers import DIGEST, PAYLOAD, pem_of, spec, statement
 from tests.unit.controller.features.supply.supplied import (
     UNVERIFIABLE,
@@ -53,7 +54,7 @@ async def test_a_signature_of_the_digest_counts_for_the_first_version_only(
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
     assert not verdict.summary
     node = node_pb2.CreateNodeRequest(
-        domain="global", node_id="n1", desired_state={"target_version": "9.0"}
+        domain="global", node_id="n1", desired_state={"components": app("9.0")}
     )
     assert (await refusal(root.stub.CreateNode(node)))[1].reason == "VERSION_NOT_VERIFIED"
     assert (await create(root, declared_as("1.0.0", "1.0.0"), "renamed")).verdict.state == VERIFIED

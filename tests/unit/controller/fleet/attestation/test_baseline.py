@@ -19,6 +19,7 @@ from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.attestation.states import Evidence
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import node_pb2
+from tests.components import app, running_app
 from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
 
 PINNED = expected("agent.program", "configuration", "files")
@@ -37,7 +38,7 @@ class Host(NamedTuple):
         files = [(BESIDE, value(self.beside)), (GATEWAY, value(self.gateway))]
         registers = {
             "agent.program": value(self.program),
-            "configuration": configuration_value(value(self.config)),
+            "components": app(configuration=configuration_value(value(self.config))),
             "files": digest_text(extended(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files}
@@ -64,7 +65,7 @@ def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
     """What a node reports with a version, to which it was updated from the one before."""
-    state = node_pb2.ActualState(reported_version=f"{version}.0", config_hash=value(config))
+    state = node_pb2.ActualState(components=running_app(f"{version}.0"), config_hash=value(config))
     state.components.add(name="gateway").updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"
     )

@@ -10,6 +10,7 @@ from controller.fleet.lifecycle.evidence import (
 )
 from controller.fleet.lifecycle.stages import Stage
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+from tests.components import running_app
 
 OK = node_pb2.RUNTIME_HEALTH_OK
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
@@ -27,7 +28,7 @@ def known(
     report, report_stamp = node_pb2.ActualState(), 0
     if health is not None:
         runtime = node_pb2.RuntimeState(health=health, health_reason="disk full")
-        report = node_pb2.ActualState(reported_version="1.2.3", runtime=runtime)
+        report = node_pb2.ActualState(components=running_app("1.2.3"), runtime=runtime)
         report_stamp = stamps[2]
     state = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **recorded)
     return NodeFacts(state, stamps[0], 1, link, stamps[1], report, report_stamp)

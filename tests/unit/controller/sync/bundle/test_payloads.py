@@ -16,6 +16,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
@@ -42,7 +43,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 component=component, version=f"{number}.0", digest=digest(number)
             )
             await write(root, ROOT, f"artifacts/{number}", artifact=spec)
-        for_all = policy_pb2.PolicySpec(target_version="0.0")
+        for_all = policy_pb2.PolicySpec(components=app("0.0"))
         await write(root, ROOT, "policies/all", policy=for_all)
         for domain, version in ((ZONE, "2.0"), (ROOT, "3.0")):
             await write(
@@ -51,7 +52,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 f"nodes/pump-{domain}",
                 placement=facts_pb2.Placement(domain=domain, epoch=1),
                 node_spec=node_pb2.NodeSpec(component_type="pump"),
-                desired_state=node_pb2.DesiredState(target_version=version),
+                desired_state=node_pb2.DesiredState(components=app(version)),
             )
         assert payloads_in(await needed_in(root.replica.state, ZONE)) == {digest(0), digest(2)}
 

@@ -83,7 +83,7 @@ async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_end
     assert item.cause == "severity high; lib 1 (fixed in 2) on 1 node; web 2 fixes it"
     assert (
         item.next_step
-        == "souverixctl create rollout global/fix-web-2 --target-component web=2 --filter installed:web"
+        == "souverixctl create rollout global/fix-web-2 --version web=2 --filter installed:web"
     )
     assert dict(parse_qsl(urlsplit(step_of(item, "/").address).query)) == {
         "domain": "global",
@@ -311,7 +311,7 @@ async def test_one_flaw_in_two_components_is_two_items_that_end_apart(root: Cont
     await runs(root, "n1", "1")
     await measure(root, "n1", web("1"), db)
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    of_db, of_web = await items(root, 2, "--target-component web=2")
+    of_db, of_web = await items(root, 2, "--version web=2")
     assert "no later release of db" in of_db.cause
     await measure(root, "n1", web("2"), db)
     await items(root, 1, "CVE-2026-1001 in db")

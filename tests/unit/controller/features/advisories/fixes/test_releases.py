@@ -26,6 +26,7 @@ from souverix.v1 import (
     vulnerability_pb2,
 )
 from tests.advisories import affected, record
+from tests.components import app
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
     flaw,
@@ -130,7 +131,7 @@ async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller)
     command = command_pb2.IssueCommandRequest(action=action, targets={"nodes": ["n1"]})
     ways: list[Any] = [
         partial(start, root, target=to("1")),
-        partial(start, root, target={"target_version": "web-1"}),
+        partial(start, root, target={"components": app("web-1")}),
         partial(start, root, target={"policy": "earlier"}),
         partial(start, root, action=action),
         partial(policy, "later"),
