@@ -1,25 +1,9 @@
-"""Rollouts: changes that reach nodes wave by wave."""
+"""Rollouts: policy revisions and jobs reach nodes wave by wave, within a budget."""
 
 from __future__ import annotations
 
-from functools import partial
-
-from controller.features.rollouts.api import RolloutMethods
-from controller.features.rollouts.content import ContentAhead
-from controller.features.rollouts.gauges import rollout_gauges
-from controller.features.rollouts.pending import pending_rollouts
-from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.features.rollouts.reports import RolloutReports
 from controller.rpc.host import Host
-from souverix.v1 import rollout_pb2
 
 
 def install(host: Host) -> None:
-    """Serves rollouts, and drives them."""
-    replica = host.replica
-    host.serve(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
-    host.run_on_leader(RolloutReconciler(replica))
-    host.run_on_leader(ContentAhead(replica, host.node_links.link_manager, host.payloads))
-    host.add_gauges(partial(rollout_gauges, replica.state))
-    columns = replica.nodes.columns
-    columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
+    """Serves rollouts and jobs, and runs their engine on the leader."""

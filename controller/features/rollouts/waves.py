@@ -1,0 +1,123 @@
+"""Validates a strategy, sorts nodes into its waves, and finds the nodes that can start an update."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from itertools import repeat
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from controller.features.commands.targets import may_be_updated
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
+from controller.fleet.twin.change_rules import Level, check_levels
+from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
+from controller.readmodel.column_types import NEVER
+from controller.readmodel.filter import rollout_filter
+from controller.readmodel.snapshot import Snapshot, is_one_of
+from federation.errors import InvalidField, InvalidWrite
+from souverix.v1.rollout_pb2 import RolloutStrategy
+
+Rows = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+MAX_WAVES: Final = 32
+
+#: The modes in which a node receives an update, either immediately or at its next visit.
+_REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
+
+
+def check_strategy(strategy: RolloutStrategy, field: str) -> None:
+    """Validates the strategy at the path `field`. Raises `InvalidField`."""
+    if strategy.on_failure not in ("", "pause", "abort"):
+        raise InvalidField(f"{field}.on_failure", 'must be "pause" or "abort"')
+    if len(strategy.waves) > MAX_WAVES:
+        raise InvalidField(f"{field}.waves", f"must not have more than {MAX_WAVES} waves")
+    for wave in strategy.waves:
+        check_text(wave.name, f"{field}.waves.name")
+        check_filter(wave.node_filter, f"{field}.waves.node_filter")
+        for name in ("percent", "max_failed_percent"):
+            if getattr(wave, name) > 100:
+                raise InvalidField(f"{field}.waves.{name}", "must be at most 100")
+    order = strategy.component_order
+    if len(order) > MAX_COMPONENTS or len(set(order) - {""}) != len(order):
+        problem = f"must name at most {MAX_COMPONENTS} components, each once"
+        raise InvalidField(f"{field}.component_order", problem)
+    for name in ("soak_time", "node_timeout"):
+        if getattr(strategy, name).ToNanoseconds() < 0:
+            raise InvalidField(f"{field}.{name}", "must not be negative")
+    check_filter(strategy.condition, f"{field}.condition")
+
+
+def check_filter(text: str, field: str) -> None:
+    """Validates the node filter at the path `field`. Raises `InvalidField`."""
+    try:
+        rollout_filter(text, "")
+    except InvalidWrite as error:
+        raise InvalidField(field, f"is invalid: {error}") from error
+
+
+class Waves:
+    """The waves of the policy or job with the resource name `name`. Raises `InvalidWrite` for an invalid filter."""
+
+    def __init__(self, name: str, strategy: RolloutStrategy) -> None:
+        self._waves, self._salt = strategy.waves, zlib.crc32(name.encode())
+        owner = name.split("/")[1]
+        self._filters = [rollout_filter(wave.node_filter, owner) for wave in strategy.waves]
+        self._hashed_rows = self._percentiles = np.empty(0, np.int64)
+
+    def of(self, snapshot: Snapshot, rows: Rows, *, uses_filters: bool = True) -> Rows:
+        """Returns the index of each node's wave. Without `uses_filters`, waves that have a filter stay empty."""
+        waves = np.full(len(rows), len(self._waves))
+        for index, wave in reversed(list(enumerate(self._waves))):
+            if uses_filters or not wave.node_filter:
+                in_wave = self._filters[index](snapshot, rows)
+                if wave.percent:
+                    in_wave = in_wave & (self._percentiles_of(snapshot, rows) < wave.percent)
+                waves[in_wave] = index
+        return waves
+
+    def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
+        """Returns a number from 0 to 99 for each node. It is the same for every revision and at every controller."""
+        if not np.array_equal(rows, self._hashed_rows):
+            is_new = ~np.isin(rows, self._hashed_rows)
+            ids = snapshot.columns.ids.column(rows[is_new]).tolist()
+            by_row = np.empty(len(snapshot.columns), np.int64)
+            by_row[self._hashed_rows] = self._percentiles
+            by_row[rows[is_new]] = (
+                np.fromiter(map(zlib.crc32, ids, repeat(self._salt)), np.int64) % 100
+            )
+            self._hashed_rows, self._percentiles = rows, by_row[rows]
+        return self._percentiles
+
+
+def is_reachable(snapshot: Snapshot, rows: Rows) -> Mask:
+    """Returns which nodes are connected and in service. The guard and the evidence also need a first report."""
+    reachable = is_one_of(snapshot.column("mode", rows), _REACHABLE)
+    reachable &= snapshot.column("report_ms", rows) != NEVER
+    return reachable & ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
+
+
+def is_permitted(
+    snapshot: Snapshot,
+    rows: Rows,
+    levels: Sequence[Level],
+    *,
+    is_emergency: bool,
+    obeys_windows: bool = True,
+) -> Mask:
+    """Returns which nodes `levels` and their own constraints allow to change now. An emergency obeys only `levels`."""
+    if is_emergency:
+        return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
+    return may_be_updated(snapshot, rows, levels, obeys_windows=obeys_windows)
+
+
+def can_start(
+    snapshot: Snapshot, rows: Rows, strategy: RolloutStrategy, owner: str, levels: Sequence[Level]
+) -> Mask:
+    """Returns which nodes could start a new revision of a policy of `owner` now, given an open wave and a slot."""
+    able = is_reachable(snapshot, rows) & rollout_filter(strategy.condition, owner)(snapshot, rows)
+    return able & is_permitted(snapshot, rows, levels, is_emergency=False)

@@ -1,0 +1,87 @@
+"""Reads jobs, and what a domain requires before it runs one."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final, NamedTuple
+
+from controller.fleet.facts import Facts, exists
+from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
+from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
+from controller.fleet.twin.domain_rules import approval_domain_of
+from federation.events.aspects import EXISTENCE, JOB
+from federation.events.identifiers import Key
+from souverix.v1 import job_pb2, node_pb2
+
+DAY_MS: Final = 86_400_000
+DEFAULT_TTL_MS: Final = 7 * DAY_MS
+MAX_TTL_MS: Final = 365 * DAY_MS
+
+#: Distinguishes the marks of a job from those of a policy revision.
+_UID_PREFIX: Final = "job"
+
+
+class Job(NamedTuple):
+    """A job as one domain sees it."""
+
+    name: str
+    spec: job_pb2.JobSpec
+    author: str
+    create_ms: int
+    #: Includes a digest of the spec and the creation time, so that no other job with this name inherits an approval.
+    rollout: RolloutId
+    marks: Marks
+
+    @property
+    def expire_ms(self) -> int:
+        """The deadline, in milliseconds since the epoch."""
+        return self.create_ms + min(self.spec.ttl.ToMilliseconds() or DEFAULT_TTL_MS, MAX_TTL_MS)
+
+    @property
+    def revision(self) -> str:
+        """An ID that changes with each retry."""
+        return f"{self.rollout.revision}-{self.marks.retries}"
+
+
+def job_of(facts: Facts, name: str, domain: str = "") -> Job | None:
+    """Returns the job with a resource name, or None. Its marks are those seen from `domain`, by default its own."""
+    owner, _, subject = name.removeprefix("domains/").partition("/")
+    write = facts.winner(Key(owner, subject, JOB))
+    if write is None or not exists(facts, owner, subject):
+        return None
+    spec, create_ms = write.body(), EXISTENCE.require(facts, owner, subject).time.ToMilliseconds()
+    digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
+    rollout = RolloutId(owner, subject.partition("/")[2], _UID_PREFIX + digest.hexdigest()[:32])
+    return Job(name, spec, write.principal, create_ms, rollout, marks_of(facts, rollout, domain))
+
+
+def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
+    """Returns why a job needs approval before it runs in a domain, or an empty string."""
+    if job.marks.approval is not None:
+        return ""
+    if names_software(job.spec.action) and (requiring := approval_domain_of(facts, domain)):
+        return f"another user must approve the job, as domains/{requiring} requires"
+    return "another user must approve the job" if job.spec.strategy.needs_approval else ""
+
+
+def levels_for(facts: Facts, job: Job, domain: str) -> list[Level]:
+    """Returns the constraints, freezes and missing approval that hold back a job in a domain."""
+    emergency = job.marks.emergency
+    levels = (
+        freezes_above(facts, domain, emergency.domain) if emergency else levels_above(facts, domain)
+    )
+    if reason := why_unapproved(facts, job, domain):
+        levels.append(Level(job.name, node_pb2.Constraints(), obstacle=reason))
+    return levels
+
+
+def job_of_key(key: Key) -> tuple[str, str] | None:
+    """Returns the domain and the ID of the job that a key declares or marks, or None for other keys."""
+    collection, _, name = key.subject.partition("/")
+    match collection, name.split("."):
+        case "jobs", _:
+            return key.domain, name
+        case "marks", [owner, job_id, uid] if uid.startswith(_UID_PREFIX):
+            return owner, job_id
+    return None

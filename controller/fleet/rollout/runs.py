@@ -1,0 +1,67 @@
+"""Identifies runs. A run is one domain's part in the rollouts of one policy or job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from federation.events.aspects import ROLLOUT_RUN
+from federation.events.identifiers import Key
+from federation.state.state import State
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
+#: The collections whose resources have rollouts, each with the collection of its run records.
+RUN_COLLECTIONS: Final = {"policies": "runs", "jobs": "jobruns"}
+
+_SOURCE_COLLECTIONS: Final = {runs: sources for sources, runs in RUN_COLLECTIONS.items()}
+
+
+class Run(NamedTuple):
+    """One domain's part in the rollouts of a policy or job."""
+
+    domain: str
+    #: The domain of the policy or job: `domain` or one of its ancestors.
+    owner: str
+    #: "policies/{id}" or "jobs/{id}".
+    subject: str
+
+    @property
+    def name(self) -> str:
+        """The resource name of the policy or job."""
+        return f"domains/{self.owner}/{self.subject}"
+
+    @property
+    def id(self) -> str:
+        """The ID of the policy or job."""
+        return self.subject.partition("/")[2]
+
+    @property
+    def is_job(self) -> bool:
+        """Whether the run belongs to a job."""
+        return self.subject.startswith("jobs/")
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this is the run that opens waves and holds the whole budget."""
+        return self.domain == self.owner
+
+    def key_in(self, domain: str) -> Key[RolloutRun]:
+        """Returns the key of a domain's record for the same policy or job."""
+        collection = RUN_COLLECTIONS[self.subject.partition("/")[0]]
+        return Key(domain, f"{collection}/{self.owner}.{self.id}", ROLLOUT_RUN)
+
+
+def run_of(domain: str, subject: str) -> Run | None:
+    """Returns the run whose record has this subject, or None for any other subject."""
+    collection, _, name = subject.partition("/")
+    owner, _, source_id = name.partition(".")
+    sources = _SOURCE_COLLECTIONS.get(collection)
+    return Run(domain, owner, f"{sources}/{source_id}") if sources else None
+
+
+def runs_in(state: State, domain: str) -> Iterator[Run]:
+    """Yields a domain's run for each policy and job on its path, including deleted ones."""
+    for owner in state.authority.path_of(domain) or ():
+        for collection in RUN_COLLECTIONS:
+            for subject in state.subjects_of(owner, collection):
+                yield Run(domain, owner, subject)
