@@ -26,7 +26,7 @@ from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
 from tests.simulation.moving import Moving
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.replica import Replica
-from tests.simulation.rollouts.play import Rollouts, draw_terms
+from tests.simulation.rollouts.play import draw_terms
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import World
 
@@ -281,7 +281,7 @@ class Fleet:
         self.backups: Backups | None = None
         self.rollout_terms = draw_terms(world, len(parents))
         #: The rollouts and their nodes; None if there are none.
-        self.rollouts: Rollouts | None = None
+        self.rollouts = None
         #: The move of a site; None if there is none.
         self.moving: Moving | None = None
         #: How many events a child may send. 0: no limit.

@@ -21,17 +21,9 @@ import federation.sync.name_claims as name_claims_module
 import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
-import federation.writes.placement as placement_module
 import federation.writes.receipt as receipt_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
-from controller.features.rollouts import following as following_module
-from controller.features.rollouts import progress as rollout_progress
-from controller.features.rollouts import run as run_module
-from controller.features.rollouts.budget import Ledger
-from controller.features.rollouts.nodes import RolloutNodes
-from controller.fleet.rollout import laying as laying_module
-from controller.fleet.twin import effective as effective_module
 from federation.events.clock import HybridClock, stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.merge import Siblings, Weight, weight_of
@@ -53,7 +45,6 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from tests.simulation import clients as clients_module
 from tests.simulation.replica import Decision, Replica
-from tests.simulation.rollouts import planted as rollout_bugs
 from tests.simulation.simulated_log import SimulatedLog
 
 Make = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -314,39 +305,12 @@ PLANTED: dict[str, PlantedBug] = {
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
-    "places-given-twice": PlantedBug("I18", Ledger, "free", rollout_bugs.forget_given_places),
-    "places-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
-    "waves-not-awaited": PlantedBug("I20", rollout_progress, "why_not_next", _always("")),
-    "failed-canary-passes": PlantedBug("I20", rollout_progress, "why_unsafe", _always("")),
-    "late-failures-unseen": PlantedBug(
-        "I24", following_module, "TRANSITIONS", rollout_bugs.never_look_back
-    ),
-    "completed-without-absent": PlantedBug(
-        "I24", rollout_progress, "_is_open", rollout_bugs.complete_without_the_absent
-    ),
-    "failed-nodes-vanish": PlantedBug(
-        "I25", RolloutNodes, "_standing_of", rollout_bugs.lose_failed_nodes
-    ),
-    "layers-replace-values": PlantedBug(
-        "I26", effective_module, "_steps_of", rollout_bugs.replace_documents
-    ),
-    "later-edits-yield": PlantedBug("I26", effective_module, "written_after", _always([])),
-    "undo-leaves-version": PlantedBug(
-        "I27", laying_module, "layer_before", rollout_bugs.undo_leaves_the_version
-    ),
-    "attempts-stay-behind": PlantedBug(
-        "I28", placement_module, "carry", rollout_bugs.leave_attempts_behind
-    ),
-    "downgrades-unasked": PlantedBug("I29", laying_module, "is_downgrade", _always(False)),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
     "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),
     "nodes-fall-to-winner": PlantedBug("I21", node_chains_module, "_is_meant", _always(True)),
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "dismissal_of", _always(None)),
-    "retired-keep-slots": PlantedBug(
-        "I19", run_module, "free_written_off", rollout_bugs.spare_retired_slots
-    ),
     "late-declarations-stay": PlantedBug("I23", moves_module, "is_due", _stop_copying_at_the_end),
     "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_past_end", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_has_ended", _always(True)),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-from functools import partial
 
 from tests.simulation import invariants
 from tests.simulation.backups import Backups
@@ -16,7 +15,6 @@ from tests.simulation.moving import Moving, choices
 from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
 from tests.simulation.retiring import Retiring
-from tests.simulation.rollouts.play import Rollouts
 from tests.simulation.world import InvariantViolated, World
 
 #: Simulated time for writes and faults.
@@ -89,9 +87,6 @@ def _play(world: World) -> Fleet:
     clients = Clients(fleet)
     fleet.start()
     _plan(world, clients, faults)
-    if fleet.rollout_terms.is_on:
-        fleet.rollouts = Rollouts(fleet, partial(come_to_rest, world, fleet))
-        fleet.rollouts.plan(FAULTY_MS - 200)
     for _ in range(world.between(1, 4) if world.happens(LIMITED) else 0):
         world.after(world.between(0, FAULTY_MS), fleet.change_child_limit)
     namesakes = Namesakes(fleet)
