@@ -31,7 +31,7 @@ def refuse_secret(text: str, names: tuple[str, ...]) -> str:
     """The `Encrypt` for documents that are neither for one node nor for one domain. Always raises BadInput."""
     raise BadInput(
         f"{'.'.join(names)} is secret, and it is not known here for which node or domain to encrypt it",
-        "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret KEY=FILE",
+        "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret NAME:KEY=FILE",
     )
 
 

@@ -11,7 +11,6 @@ import click
 from click.core import ParameterSource
 
 from souverix.cli import completion
-from souverix.cli.documents import read_secret
 from souverix.cli.output.times import parse_duration, time_ago
 from souverix.cli.selectors import Selector, parse_selector
 from souverix.client.errors import BadInput
@@ -152,59 +151,6 @@ replace_option = option("--replace", "Replace the file if it exists.")
 #: For `fetch_all` of the client.
 limit_option = option(
     "--limit N", "Maximum number of entries; 0 means all.", type=click.IntRange(min=0), default=1000
-)
-#: For `documents.read_configuration`.
-config_options = combined(
-    option("--config-file FILE", "The configuration document, in YAML or JSON; - is stdin."),
-    option(
-        "--config KEY=VALUE",
-        "One field of the document. KEY is a dotted path. VALUE is read as JSON; if it is not JSON, it is text."
-        " Repeatable.",
-        "assignments",
-        multiple=True,
-    ),
-)
-#: For `requests.fill_spec`: the configuration of a declaration.
-declared_config_options = combined(
-    config_options,
-    option(
-        "--unset-config KEY",
-        "Take one field out of this document, so that weaker declarations decide it again. To remove what they"
-        " declare, give --config KEY=null. Repeatable.",
-        "unset_keys",
-        multiple=True,
-    ),
-    option(
-        "--config-mode",
-        "Whether the document merges by key with those of weaker declarations, or replaces them. Default: the present"
-        " mode; merge for a first document.",
-        "configuration_mode",
-        type=click.Choice(["merge", "replace"]),
-    ),
-)
-#: For `requests.fill_spec`.
-component_option = option(
-    "--target-component NAME=VERSION",
-    "Version of one of the other components, such as agent=1.5.0. Without VERSION, it is not declared any more."
-    " Repeatable.",
-    "component_versions",
-    multiple=True,
-)
-updater_option = option(
-    "--updater NAME=UPDATER",
-    "Add a component, such as redis=systemd. redis=removed takes it away; redis=purged also deletes its data."
-    " Repeatable.",
-    "component_updaters",
-    multiple=True,
-)
-#: With `config_options`. See `encryption`.
-secret_option = option(
-    "--secret KEY=FILE",
-    "One secret field of the document: the content of the file; - is stdin. It is encrypted here, for the node or"
-    " the domain. In a declaration, NAME:KEY is a field of the component NAME. Repeatable.",
-    "secrets",
-    multiple=True,
-    type=read_secret,
 )
 #: For `encryption.for_domain`.
 key_holder_option = option(

@@ -89,9 +89,9 @@ souverixctl get overview                    # the fleet, by domain
 souverixctl get attention                   # what to look at first
 souverixctl get nodes -l site=harbour -w    # follow some nodes
 souverixctl describe node a1-gw-1
-souverixctl set desired-state a1-gw-1 --target-version 2.1.0
-souverixctl wait node a1-gw-1 --for version=2.1.0
-souverixctl create rollout global/v2 --target-version 2.1.0 --wave 10%
+souverixctl set desired-state a1-gw-1 --version sip=2.1.0
+souverixctl wait node a1-gw-1 --for version.sip=2.1.0
+souverixctl set policy global/sip --version sip=2.1.0 --wave 10%
 souverixctl federation status
 
 Every command has a --help with examples. You can write the options below before or after the command. Results go to

@@ -6,22 +6,19 @@ are ignored.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from typing import Any, TypeVar
 
 import click
-from google.protobuf.json_format import MessageToDict
 
-from souverix.cli.documents import read_configuration, refuse_secret, split_assignment
+from souverix.cli.documents import split_assignment
 from souverix.cli.session import Session
 from souverix.client.client import Unary
 from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
-from souverix.v1.rollout_pb2 import RolloutSpec
 
 Reply = TypeVar("Reply")
 
@@ -29,9 +26,6 @@ Reply = TypeVar("Reply")
 #: of a change a moment later.
 MAX_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.2
-
-#: The fields of a component, by the options that set them.
-COMPONENT_FIELDS = {"component_versions": "target_version", "component_updaters": "updater"}
 
 
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
@@ -84,103 +78,12 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
     return paths
 
 
-def changes_parts(option_values: Mapping[str, Any]) -> bool:
-    """Returns whether options of a verb change only parts of a configuration, or only some components."""
-    assigned = any(map(option_values.get, ("assignments", "secrets", "unset_keys")))
-    of_components = any(":" in key for key, _ in option_values.get("secrets", ()))
-    return bool(
-        of_components
-        or any(map(option_values.get, COMPONENT_FIELDS))
-        or (assigned and not option_values["config_file"])
-    )
-
-
-def copy_parts(current: Any, spec: Any) -> None:
-    """Copies the fields of which options can change a part."""
-    current, spec = getattr(current, "target", current), getattr(spec, "target", spec)
-    spec.configuration.CopyFrom(current.configuration)
-    spec.ClearField("components")
-    spec.components.MergeFrom(current.components)
-
-
-def renewed_fields(current: Any, option_values: Mapping[str, Any]) -> tuple[str, ...]:
-    """Returns the parts that options set to the values they have. The controller cannot tell that they are meant."""
-    if isinstance(current, RolloutSpec):  # Its target is declared as a whole.
-        return ()
-    given = type(current)()
-    fill_spec(given, {**option_values, "config_file": None, "secrets": (), "unset_keys": ()})
-    paths = [
-        ("configuration", *split_assignment(each)[0].split("."))
-        for each in option_values.get("assignments", ())
-    ]
-    paths += [
-        ("components", name, field.name)
-        for name, each in given.components.items()
-        for field, _ in each.ListFields()
-    ]
-    old, new = (MessageToDict(each, preserving_proto_field_name=True) for each in (current, given))
-    return tuple(
-        ".".join(name if name.isidentifier() else json.dumps(name) for name in path)
-        for path in paths
-        if _value_at(old, path) == _value_at(new, path)
-    )
-
-
-def _value_at(document: Any, names: tuple[str, ...]) -> Any:
-    for name in names:
-        document = document.get(name, ...) if isinstance(document, dict) else ...
-    return document
-
-
-def fill_spec(spec: Any, option_values: Mapping[str, Any]) -> list[str]:
-    """Like `fill`, for a spec. Also applies `declared_config_options` and `component_option`, if the command has them.
-
-    `option_values["encrypt"]` encrypts secret values. If `changes_parts` is true, the spec must hold the current values
-    already (`copy_parts`). In a rollout, the options of a desired state fill its target.
-    """
-    paths = fill(spec, option_values)
-    if isinstance(spec, RolloutSpec):
-        return [*paths, *(f"target.{path}" for path in fill_spec(spec.target, option_values))]
-    for parameter, field in COMPONENT_FIELDS.items():
-        for assignment in option_values.get(parameter) or ():
-            name, value = split_assignment(assignment)
-            setattr(spec.components[name], field, value)
-            if not spec.components[name].ByteSize():
-                del spec.components[name]
-    if any(map(option_values.get, COMPONENT_FIELDS)):
-        paths.append("components")
-    encrypt, own_secrets = option_values.get("encrypt", refuse_secret), []
-    for key, text in option_values.get("secrets", ()):
-        if ":" in key:
-            name, _, field = key.partition(":")
-            own = spec.components[name].configuration
-            own.CopyFrom(read_configuration(None, (), own, [(field, text)], encrypt))
-            paths += {"components"} - set(paths)
-        else:
-            own_secrets.append((key, text))
-    if "assignments" in option_values:
-        current = spec.configuration if spec.HasField("configuration") else None
-        document = read_configuration(
-            option_values["config_file"],
-            option_values["assignments"],
-            current,
-            own_secrets,
-            encrypt,
-            option_values.get("unset_keys", ()),
-        )
-        if document is not None:
-            spec.configuration.CopyFrom(document)
-            paths.append("configuration")
-    return paths
-
-
 def field_of(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
     """Returns the path and the descriptor of the field that an option sets as a whole, or None if there is none."""
-    names = str(parameter.name).split("__")
-    for path in (names, ["target", *names]):
-        parent = reduce(lambda message, name: getattr(message, name, None), path[:-1], spec)
-        if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(path[-1])):
-            return ".".join(path), field
+    *parents, last = path = str(parameter.name).split("__")
+    parent = reduce(lambda message, name: getattr(message, name, None), parents, spec)
+    if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(last)):
+        return ".".join(path), field
     return None
 
 

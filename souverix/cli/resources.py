@@ -15,16 +15,13 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.component_options import changes_components, edit_components, reported_components
 from souverix.cli.confirmation import FEW_NODES, Subtree, any_of, confirm, dry_run, yes_option
 from souverix.cli.documents import Encrypt, read_resource, refuse_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
-    changes_parts,
-    copy_parts,
     fill,
-    fill_spec,
-    renewed_fields,
     repeat_if_changed,
     send,
     unset,
@@ -129,12 +126,6 @@ class Resource:
         """Returns the writable fields of a resource and `also` these, without what controllers compute."""
         declared = self.message()
         FieldMask(paths=[*also, *self.writable]).MergeMessage(resource, declared)
-        for target in (
-            getattr(declared, "desired_state", None),
-            getattr(declared.spec, "target", None),
-        ):
-            if target is not None and target.config_hash:
-                target.ClearField(COMPUTED)
         return {
             part: value for part, value in whole_numbers(as_document(declared)).items() if value
         }
@@ -340,10 +331,27 @@ class Resource:
                 self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
             )
             encrypt = _encryption(session, name, option_values)
-        option_values["encrypt"] = encrypt
         resource = self.message(name=name, spec=from_file.spec)
-        fill_spec(resource.spec, option_values)
+        fill(resource.spec, option_values)
+        if changes_components(option_values):
+            self._edit_components(session, resource, option_values, encrypt)
         return resource
+
+    def _edit_components(
+        self, session: Session, resource: Any, option_values: Mapping[str, Any], encrypt: Encrypt
+    ) -> None:
+        """Applies the component options. An omitted name is looked up in the spec, or else on the selected nodes."""
+        spec, impact = resource.spec, self.node_impact
+
+        def find_components() -> set[str]:
+            return set(spec.components) or reported_components(
+                session,
+                domain=_domain_of(resource.name),
+                include_subtree=True,
+                filter=impact.node_filter(spec) if impact else "",
+            )
+
+        edit_components(spec, option_values, encrypt, find_components)
 
     def add_set(self, example: str, about: str = "") -> None:
         """Adds `set KIND NAME`. `about` is added to its help."""
@@ -353,9 +361,9 @@ class Resource:
         ) -> None:
             changed = self.message(name=name)
             replaced: list[str] = []
-            given["encrypt"] = _encryption(session, name, given)
+            encrypt = _encryption(session, name, given)
             if file:
-                from_file = read_resource(file, self.field, self.message, given["encrypt"])
+                from_file = read_resource(file, self.field, self.message, encrypt)
                 if from_file.name not in ("", name):
                     raise BadInput(
                         f"{file} describes {from_file.name}, not {name}",
@@ -368,13 +376,15 @@ class Resource:
             changed.etag = etag or ""
 
             def write() -> Any:
-                if changes_parts(given) and not file:
+                if changes_components(given) and not file:
                     _, current = self.fetch(session, name)
-                    copy_parts(current.spec, changed.spec)
-                    given["renewed_fields"] = renewed_fields(current.spec, given)
+                    changed.spec.CopyFrom(current.spec)
                     changed.etag = etag or current.etag
-                set_paths = fill_spec(changed.spec, given)
+                set_paths = fill(changed.spec, given)
                 set_paths += unset(changed.spec, given["unset"], set_paths)
+                if changes_components(given):
+                    self._edit_components(session, changed, given, encrypt)
+                    set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput(
                         "no change is given", "name a field to change, or give a file with -f"

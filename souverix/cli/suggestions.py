@@ -62,6 +62,8 @@ _OPTIONS = {
 def hint_for(error: click.ClickException) -> str:
     """Returns a sentence that names our spelling of a refused option or of several names, or "" if there is none."""
     if isinstance(error, click.NoSuchOption):
+        if error.option_name == "--target-version":  # The field's name in files and in the API.
+            return "Use --version NAME=VERSION."
         return _OPTIONS.get(error.option_name, "") if _may_list_domains(error.ctx) else ""
     context = getattr(error, "ctx", None)
     if context is None or "unexpected extra argument" not in error.message:

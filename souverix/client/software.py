@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from souverix.formatting import enum_field_name, format_node_verification
-from souverix.v1 import node_pb2, supply_chain_pb2
+from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 
 #: Digits of a digest that are shown, as many as container tools show.
 DIGEST_DIGITS: Final = 12
@@ -39,7 +40,7 @@ def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
     reported = {each.name: each for each in node.actual_state.components}
     rows = [
         SoftwareRow(
-            each.name or "the node",
+            each.name,
             enum_field_name(each, "kind").lower().replace("_", " ") if each.kind else "",
             each.version,
             each.digest,
@@ -53,6 +54,23 @@ def software_of(node: node_pb2.Node) -> list[SoftwareRow]:
     if version := node.supply_chain.firmware.version:
         rows.append(SoftwareRow("the host", "firmware", version, "", "UNKNOWN"))
     return rows
+
+
+def declared_versions(spec: policy_pb2.PolicySpec | node_pb2.DesiredState) -> dict[str, str]:
+    """Returns the version of each declared component, or an empty string if it declares none."""
+    return {name: each.target_version for name, each in spec.components.items()}
+
+
+def reported_versions(actual: node_pb2.ActualState) -> dict[str, str]:
+    """Returns the version of each component that reports one."""
+    return {each.name: each.version for each in actual.components if each.version}
+
+
+def format_versions(versions: Mapping[str, str]) -> str:
+    """Formats versions by component, such as "redis=7.2,sip=2.0". Without a version, only the name is shown."""
+    return ",".join(
+        f"{name}={version}" if version else name for name, version in sorted(versions.items())
+    )
 
 
 def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:

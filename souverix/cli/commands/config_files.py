@@ -101,7 +101,7 @@ def _add_changes(session: Session, request: policy_pb2.PreviewNodeRequest, path:
             request.desired_state.CopyFrom(after.desired_state)
             if "domain" in change.values:
                 session.output.warn("the preview leaves out the node's move")
-        elif change.kind.field in ("artifact", "rollout"):
+        elif change.kind.field == "artifact":
             session.output.warn(f"the preview leaves out {change.subject}")
 
 
@@ -114,7 +114,7 @@ def _files(
     """
     reply, files, faults, unknown = session.connection.call(request), {}, [], set()
     for part in reply.components:
-        name = part.component or "main"
+        name = part.component
         if part.version and not part.has_release:
             unknown.add(name)
             session.output.warn(

@@ -11,10 +11,11 @@ from typing import Any
 import click
 from google.protobuf.json_format import MessageToDict
 
+from souverix.cli.component_options import COMPONENT_FIELDS
 from souverix.cli.options import plain
 from souverix.cli.output.json_yaml import read_flag_value
 from souverix.cli.output.times import seconds_of
-from souverix.cli.requests import COMPONENT_FIELDS, field_of
+from souverix.cli.requests import field_of
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient, BadInput
 from souverix.console.forms.action import Draft, Field, Form, lines_of

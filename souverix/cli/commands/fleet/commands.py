@@ -11,8 +11,16 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.command_waits import note_waits, result_expected_s, wait_text
+from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.component_options import (
+    changes_components,
+    components_of,
+    config_options,
+    edit_components,
+    reported_components,
+)
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
-from souverix.cli.documents import read_configuration, refuse_secret
+from souverix.cli.documents import refuse_secret
 from souverix.cli.encryption import for_domain, for_node
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
@@ -32,7 +40,7 @@ from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import counted, enum_field_name, format_duration, whole_numbers
 from souverix.settings.options import combined, option
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, node_pb2
 
 # A command expires at the controller that delivers it. The result needs some time to arrive here.
 WAIT_MARGIN_S = 30.0
@@ -288,47 +296,44 @@ def refresh_inventory(session: Session, **given: Any) -> None:
 
 
 @group.command("apply-config")
-@option(
-    "--config-name NAME",
-    'Name of the document on the nodes. Default: "default".',
-    "config_name",
-    default="",
-)
-@options.config_options
-@options.secret_option
+@config_options
 @options.key_holder_option
 @_override_option
 @_issue_options
 @yes_option
-def apply_config(
-    session: Session,
-    config_name: str,
-    config_file: str | None,
-    assignments: Sequence[str],
-    secrets: Sequence[tuple[str, str]],
-    **given: Any,
-) -> None:
-    """Store a document on nodes as their configuration. Secret values are possible for a single node, or a --domain.
+def apply_config(session: Session, **given: Any) -> None:
+    """Replace the configuration of components on nodes. Secret values require a single node, or --domain.
 
     Nodes that must not be changed now get the command once they may be, unless it has expired by then. So give a --ttl
     that reaches into the maintenance window.
 
     \b
-    souverixctl command apply-config a1-gw-1 --config-file gw.yaml --wait
-    souverixctl command apply-config a1-gw-1 --config log.level=debug --ttl 17h
+    souverixctl command apply-config a1-gw-1 --config-file sip=gw.yaml --wait
+    souverixctl command apply-config a1-gw-1 --config sip:log.level=debug --ttl 17h
     """
     nodes = given["nodes"]
     is_one = len(nodes) == 1
     encrypt = for_node(session, options.full_name("nodes/*", nodes[0])) if is_one else refuse_secret
     if given["domain"]:
         encrypt = for_domain(session, given["domain"], given["key_holder"])
-    document = read_configuration(config_file, assignments, secrets=secrets, encrypt=encrypt)
-    if document is None:
-        raise BadInput("no document is given", "give --config-file FILE or --config KEY=VALUE")
-    action = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(config_name=config_name, document=document)
-    )
+    if not changes_components(given):
+        raise BadInput(
+            "no document is given", "give --config-file NAME=FILE or --config NAME:KEY=VALUE"
+        )
+    spec = node_pb2.DesiredState()
+    edit_components(spec, given, encrypt, lambda: _components_of_targets(session, given))
+    action = command_pb2.Action()
+    for name, component in spec.components.items():
+        action.apply_config.components[name].document.CopyFrom(component.configuration)
     _issue(session, action, given)
+
+
+def _components_of_targets(session: Session, option_values: dict[str, Any]) -> set[str]:
+    if nodes := option_values["nodes"]:
+        names = (options.full_name("nodes/*", node) for node in nodes)
+        return {each for name in names for each in components_of(NODES.fetch(session, name)[1])}
+    selection = {name: option_values[name] for name in ("domain", "include_subtree", "filter")}
+    return reported_components(session, **selection)
 
 
 @group.command("apply-desired")

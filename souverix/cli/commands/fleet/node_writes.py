@@ -5,17 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import click
+from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.component_options import (
+    changes_components,
+    components_of,
+    declaration_options,
+    edit_components,
+)
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import for_node
 from souverix.cli.requests import (
-    changes_parts,
-    copy_parts,
     fill,
-    fill_spec,
-    renewed_fields,
     repeat_if_changed,
     send,
 )
@@ -24,6 +27,8 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2
+
+_OVERRIDE = FieldMask(paths=["desired_state", "etag"])
 
 
 @verbs.create.command("node")
@@ -67,52 +72,49 @@ def move_node(session: Session, **given: Any) -> None:
 
 @verbs.set_.command("desired-state")
 @options.node_argument
-@option(
-    "--target-version VERSION",
-    "Software version that the node should run, such as 2.1.0.",
-    "target_version",
-)
+@declaration_options
 @option(
     "--policy ID",
     "Policy bundle that the node should follow. It is looked up in the node's domain, then in the domains above.",
 )
-@options.component_option
-@options.updater_option
-@options.declared_config_options
-@options.secret_option
-@option("--config-name NAME", "Name of the configuration, for people.")
 @options.constraint_options
 @option("--replace", "Replace the whole desired state. Without other flags, this removes it.")
 @options.change_options
 def set_desired_state(
     session: Session, name: str, replace: bool, etag: str | None, **given: Any
 ) -> None:
-    """Declare the desired state of a node. Flags change only the fields that they name.
+    """Override the policies for one node. Options change only the fields that they name.
 
-    --target-component, --config KEY=VALUE and --secret KEY=FILE change the present state, and keep what others write
-    meanwhile. With --etag, the write fails with exit code 4 if the node has changed since you read that etag.
+    Concurrent changes to other fields are kept. With --etag, the write instead fails with exit code 4 if the node has
+    changed since you read that etag.
 
     \b
-    souverixctl set desired-state a1-gw-1 --target-version 2.1.0
-    souverixctl set desired-state a1-gw-1 --target-component agent=1.5.0
-    souverixctl set desired-state a1-gw-1 --config stir.mode=enforce --wait-durable global
-    souverixctl set desired-state a1-gw-1 --secret db.password=password.txt
+    souverixctl set desired-state a1-gw-1 --version sip=2.1.0
+    souverixctl set desired-state a1-gw-1 --config sip:stir.mode=enforce --wait-durable global
+    souverixctl set desired-state a1-gw-1 --secret sip:db.password=password.txt
     souverixctl set desired-state a1-gw-1 --replace   # only the policies decide again
     """
-    given["encrypt"] = for_node(session, name)
+    encrypt = for_node(session, name)
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
         changed = request.node
         changed.name, changed.etag = name, etag or ""
-        if changes_parts(given) and not replace:
-            _, current = NODES.fetch(session, name)
-            copy_parts(current.desired_state, changed.desired_state)
-            given["renewed_fields"] = renewed_fields(current.desired_state, given)
-            changed.etag = etag or current.etag
-        set_paths = fill_spec(changed.desired_state, given)
+        set_paths = fill(changed.desired_state, given)
+        if changes_components(given):
+            if not replace:
+                _, current = NODES.fetch(session, name, read_mask=_OVERRIDE)
+                changed.desired_state.components.MergeFrom(current.desired_state.components)
+                changed.etag = etag or current.etag
+            edit_components(
+                changed.desired_state,
+                given,
+                encrypt,
+                lambda: components_of(NODES.fetch(session, name)[1]),
+            )
+            set_paths.append("components")
         if not set_paths and not replace:
-            raise BadInput("no change is given", "name a field, such as --target-version 2.1.0")
+            raise BadInput("no change is given", "name a field, such as --version sip=2.1.0")
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
         request.update_mask.paths[:] = paths
         return send(session, request, given)

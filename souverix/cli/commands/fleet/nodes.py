@@ -42,6 +42,7 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
+from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.formatting import enum_field_name, is_linked, is_out_of_touch
 from souverix.settings.options import option
 from souverix.v1 import drift_pb2, node_pb2
@@ -103,6 +104,11 @@ def drift_score(node: node_pb2.Node) -> str:
     return "?" if unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
 
 
+def _desired_versions(node: node_pb2.Node) -> str:
+    versions = declared_versions(node.effective_desired_state.desired_state)
+    return format_versions({name: version for name, version in versions.items() if version})
+
+
 NODES = Resource(
     message=node_pb2.Node,
     noun="node",
@@ -116,8 +122,8 @@ NODES = Resource(
         Minor("DOMAIN"): "domain",
         "MODE": mode,
         "PHASE": "lifecycle.phase",
-        Minor("DESIRED"): "effective_desired_state.desired_state.target_version",
-        "ACTUAL": "actual_state.reported_version",
+        Minor("DESIRED"): _desired_versions,
+        "ACTUAL": lambda node: format_versions(reported_versions(node.actual_state)),
         Minor("DRIFT"): drift_score,
         Minor("HEALTH"): health,
         Minor("SEEN"): last_seen,
@@ -132,7 +138,10 @@ NODES = Resource(
     spec_options=(
         option("--kind", "Kind of the node.", type=options.EnumChoice(node_pb2.NodeKind)),
         option("--display-name NAME", "Name shown to people."),
-        option("--component-type NAME", "Component that it runs, such as souverix-rempart."),
+        option(
+            "--component-type NAME",
+            "The component whose version is shown as the node's version, such as sip.",
+        ),
         option("--region REGION", "Region where the node is, for people."),
         option("--zone ZONE", "Zone where the node is, for people."),
         option(
@@ -170,7 +179,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     souverixctl get nodes --domain region-a --filter "mode = AUTONOMOUS AND tags:lab"
     souverixctl get nodes -l site=harbour -w
     souverixctl get nodes --order-by "score desc" --limit 20
-    souverixctl get nodes --count-by version
+    souverixctl get nodes --count-by version.sip
     souverixctl get nodes --domain edge-zone-a1 --as-of 2h
     souverixctl get node a1-gw-1 -o yaml
     """

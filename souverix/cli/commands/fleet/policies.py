@@ -7,12 +7,14 @@ import json
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.component_options import declaration_options
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, marks, present, scoped_id, word
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
+from souverix.client.software import declared_versions, format_versions
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
 
@@ -25,7 +27,7 @@ POLICIES = Resource(
     columns={
         "POLICY": scoped_id,
         "VERSION": "spec.version",
-        "TARGET": "spec.target_version",
+        "COMPONENTS": lambda policy: format_versions(declared_versions(policy.spec)),
         "PRIORITY": "spec.priority",
         "ENFORCED": "spec.enforced",
         Minor("WRITTEN BY"): "update_principal",
@@ -39,13 +41,7 @@ POLICIES = Resource(
         option(
             "--policy-version LABEL", "Version label of the bundle, such as policy-v2.1.", "version"
         ),
-        option(
-            "--target-version VERSION", "Software version that nodes should run, such as 2.1.0."
-        ),
-        options.component_option,
-        options.updater_option,
-        options.declared_config_options,
-        options.secret_option,
+        declaration_options,
         options.key_holder_option,
         option(
             "--priority N",
@@ -80,8 +76,8 @@ POLICIES = Resource(
 )
 POLICIES.add_get()
 POLICIES.add_describe()
-POLICIES.add_create("--target-version 2.1.0 --config stir.mode=enforce")
-POLICIES.add_set("--target-version 2.1.1 --enforced")
+POLICIES.add_create("--version sip=2.1.0 --config sip:stir.mode=enforce")
+POLICIES.add_set("--version sip=2.1.1 --enforced")
 POLICIES.add_delete("Policies of the domains above and below still apply.")
 add_edit(POLICIES)
 add_label(POLICIES)

@@ -1,0 +1,204 @@
+"""The options that set the versions, updaters and configurations of components.
+
+Each value names its component, as in `--version sip=2.0` or `--config sip:expires=600`. The name may be omitted where
+only one component is possible.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import click
+
+from souverix.cli.documents import Encrypt, read_configuration, read_secret, split_assignment
+from souverix.cli.session import Session
+from souverix.client.errors import BadInput
+from souverix.settings.options import combined, option
+from souverix.v1 import node_pb2, policy_pb2
+
+#: The options that build configuration documents.
+config_options = combined(
+    option(
+        "--config-file [NAME=]FILE",
+        "The component's whole configuration, in YAML or JSON; - is stdin. Repeatable.",
+        "config_files",
+        multiple=True,
+    ),
+    option(
+        "--config [NAME:]KEY=VALUE",
+        "One configuration value, such as sip:log.level=debug. VALUE is parsed as JSON, or else taken as a string."
+        " Repeatable.",
+        "assignments",
+        multiple=True,
+    ),
+    option(
+        "--secret [NAME:]KEY=FILE",
+        "One secret configuration value, read from FILE and encrypted before it is sent; - is stdin. Repeatable.",
+        "secrets",
+        multiple=True,
+        type=read_secret,
+    ),
+)
+
+#: The options that edit the components of a policy or a node override.
+declaration_options = combined(
+    option(
+        "--version [NAME=]VERSION",
+        "Version of the component NAME, such as sip=2.1.0; sip= stops declaring a version. You can omit the name, also"
+        " in the configuration options, if only one component is possible. Repeatable.",
+        "versions",
+        multiple=True,
+    ),
+    option(
+        "--updater NAME=UPDATER",
+        "Install a component, such as redis=systemd. redis=removed uninstalls it, and redis=purged also deletes its"
+        " data. Repeatable.",
+        "updaters",
+        multiple=True,
+    ),
+    config_options,
+    option(
+        "--unset-config [NAME:]KEY",
+        "Stop declaring a configuration value, so that it is inherited again. To remove an inherited value, use"
+        " --config NAME:KEY=null. Repeatable.",
+        "unset_keys",
+        multiple=True,
+    ),
+    option(
+        "--config-mode",
+        "Whether the configurations are merged into the inherited ones by key, or replace them. Default: the current"
+        " mode, which is initially merge.",
+        "configuration_mode",
+        type=click.Choice(["merge", "replace"]),
+    ),
+)
+
+#: The field of `ComponentSpec` that each NAME=VALUE option sets.
+COMPONENT_FIELDS = {"versions": "target_version", "updaters": "updater"}
+
+_PARAMETERS = (*COMPONENT_FIELDS, "config_files", "assignments", "secrets", "unset_keys")
+
+
+@dataclass
+class _Edit:
+    """The option values for one component, without its name."""
+
+    fields: dict[str, str] = field(default_factory=dict)
+    config_file: str | None = None
+    assignments: list[str] = field(default_factory=list)
+    secrets: list[tuple[str, str]] = field(default_factory=list)
+    unset_keys: list[str] = field(default_factory=list)
+
+    def apply_to(self, component: node_pb2.ComponentSpec, encrypt: Encrypt) -> None:
+        for name, value in self.fields.items():
+            setattr(component, name, value)
+        document = read_configuration(
+            self.config_file,
+            self.assignments,
+            component.configuration,
+            self.secrets,
+            encrypt,
+            self.unset_keys,
+        )
+        if document is not None:
+            component.configuration.CopyFrom(document)
+
+
+def changes_components(option_values: Mapping[str, Any]) -> bool:
+    """Returns whether any option that edits a component was given."""
+    return any(map(option_values.get, _PARAMETERS))
+
+
+def edit_components(
+    spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
+    option_values: Mapping[str, Any],
+    encrypt: Encrypt,
+    find_components: Callable[[], Collection[str]],
+) -> None:
+    """Applies the options to the components of `spec`, and drops those that no longer declare anything.
+
+    `find_components` returns the components that a value without a name could refer to. It is called only if there is
+    such a value. Raises `BadInput` and `FilesUnusable`.
+    """
+    edits = _parse(option_values, default_name="")
+    if "" in edits:
+        edits = _parse(option_values, _only_component({*find_components(), *edits} - {""}))
+    for name, edit in edits.items():
+        component = spec.components[name]
+        if edit.unset_keys and not (edit.config_file or component.HasField("configuration")):
+            raise BadInput(
+                f"cannot unset {edit.unset_keys[0]}: no configuration of {name} is declared here",
+                f"check the name; to remove an inherited value, use --config {name}:{edit.unset_keys[0]}=null",
+            )
+        edit.apply_to(component, encrypt)
+        if not component.ByteSize():
+            del spec.components[name]
+
+
+def reported_components(session: Session, **selection: Any) -> set[str]:
+    """Returns the components that nodes report. `selection` holds fields of `CountNodesRequest`. Raises `Refused`."""
+    reply = session.connection.call(node_pb2.CountNodesRequest(group_by="installed", **selection))
+    return {group.value for group in reply.groups if group.value}
+
+
+def components_of(node: node_pb2.Node) -> set[str]:
+    """Returns the components that a node reports or should run."""
+    return {
+        *node.desired_state.components,
+        *node.effective_desired_state.desired_state.components,
+        *(each.name for each in node.actual_state.components),
+    }
+
+
+def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Edit]:
+    """Groups the option values by component."""
+    edits: dict[str, _Edit] = defaultdict(_Edit)
+
+    def split(text: str, separator: str) -> tuple[_Edit, str]:
+        name, found, rest = text.partition(separator)
+        # A separator can also be part of a path, as in ./a=b.yaml, or of a value, as in url=sip:host.
+        if not found or "/" in name or "=" in name:
+            name, rest = "", text
+        return edits[name.strip() or default_name], rest
+
+    for text in option_values.get("versions", ()):
+        edit, version = split(text, "=")
+        edit.fields["target_version"] = version
+    for name, updater in map(split_assignment, option_values.get("updaters", ())):
+        edits[name].fields["updater"] = updater
+    for text in option_values["config_files"]:
+        edit, path = split(text, "=")
+        if edit.config_file is not None:
+            raise BadInput(
+                f"{edit.config_file} and {path} are given for the same component",
+                "give one --config-file NAME=FILE per component",
+            )
+        edit.config_file = path
+    for text in option_values["assignments"]:
+        edit, assignment = split(text, ":")
+        edit.assignments.append(assignment)
+    for text, secret in option_values["secrets"]:
+        edit, key = split(text, ":")
+        edit.secrets.append((key, secret))
+    for text in option_values.get("unset_keys", ()):
+        edit, key = split(text, ":")
+        edit.unset_keys.append(key)
+    return edits
+
+
+def _only_component(candidates: Collection[str]) -> str:
+    if len(candidates) == 1:
+        return next(iter(candidates))
+    reason = (
+        f"it could be {' or '.join(sorted(candidates))}"
+        if candidates
+        else "none is declared here or reported by the selected nodes"
+    )
+    example = min(candidates, default="NAME")
+    raise BadInput(
+        f"an option does not name its component, and {reason}",
+        f"add the name, as in --version {example}=2.0 or --config {example}:KEY=VALUE",
+    )
