@@ -39,6 +39,7 @@ MODULES = {
     "history": "fleet.history",
     "image/images": "fleet.images",
     "impact": "fleet.graph",
+    "job/jobs": "fleet.jobs",
     "join-command": "trust.endorsement",
     "lifecycle": "fleet.lifecycle",
     "move/moves": "federation.moves",

@@ -37,7 +37,7 @@ SECTIONS = {
     "Operations": {
         "rollout": (
             "commands.fleet.rollouts:group",
-            "Plan, follow, approve, pause and undo rollouts.",
+            "Follow, approve, pause and undo rollouts.",
         ),
         "command": ("commands.fleet.commands:group", "Send commands to nodes."),
         "logs": ("commands.tunnels.verbs:logs", "Print a log of a node."),

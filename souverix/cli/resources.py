@@ -7,6 +7,7 @@ verbs. docs/develop/add-a-resource.md shows how to add a kind.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -76,8 +77,8 @@ class Resource:
     node_impact: NodeImpact | None = None
     #: Takes the written resource and the options. Returns a warning, or "".
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
-    #: Tells people what a resource would do. It is called before one is created, and before a change of its nodes.
-    preview: Callable[[Session, Any], None] | None = None
+    #: Shows what a write would do to nodes. Takes the resource before and after it, and whether it is a dry run.
+    preview: Callable[[Session, Any, Any, bool], None] | None = None
 
     def __post_init__(self) -> None:
         RESOURCES[self._forms[0]] = self
@@ -115,7 +116,9 @@ class Resource:
     @property
     def field(self) -> str:
         """The field of requests, replies and files that holds the resource, such as "binding"."""
-        return self._field(self.request("Update"))
+        messages = self.message.DESCRIPTOR.file.message_types_by_name
+        holder = self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
+        return self._field(GetMessageClass(holder)())
 
     @property
     def json_parts(self) -> list[str]:
@@ -172,8 +175,6 @@ class Resource:
         impact = self.node_impact
         # The path "spec" has no field after it, and replaces all of them.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            if self.preview:
-                self.preview(session, versions()[1])
             self._confirm(session, request, changed.name, versions, option_values)
         return send(session, request, option_values)
 
@@ -205,10 +206,10 @@ class Resource:
         versions: Callable[[], tuple[Any, Any]],
         option_values: Mapping[str, Any],
     ) -> None:
-        """Asks for confirmation of a write.
-
-        `versions` returns the resource before and after the write. It is called only if the domain may have many nodes.
-        """
+        """Previews a write and asks for confirmation. `versions` fetches the resource before and after the write."""
+        if self.preview:
+            with suppress(Refused):  # The write itself reports why it is rejected.
+                self.preview(session, *versions(), option_values["validate_only"])
 
         def count_nodes() -> int | None:
             try:
@@ -294,8 +295,6 @@ class Resource:
         def run(session: Session, **given: Any) -> None:
             resource = self.draft(session, given)
             request = self.creation(resource)
-            if self.preview:
-                self.preview(session, resource)
             if self.confirmation_options("Create"):
                 self._confirm(session, request, resource.name, lambda: (None, resource), given)
             reply = send(session, request, given)

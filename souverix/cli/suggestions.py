@@ -21,6 +21,8 @@ EQUIVALENTS = {
     "who-runs": "get affected-nodes WORDS",
     "get advisories": "get feeds",
     "describe vulnerability": "get affected-nodes WORDS",
+    "rollout explain": "rollout status WORDS",
+    "rollout plan": "set policy WORDS --dry-run",
     "top": "get overview",
     "status": "federation status",
     "cluster-info": "federation status",
@@ -51,6 +53,11 @@ ACTIONS = {
     ("retire", "domain"): "federation retire",
     ("transfer", "authority"): "federation transfer-authority",
 }
+
+_NO_ROLLOUT_WRITES = (
+    "A rollout starts when you edit a policy that has a strategy: use `set policy` or `create policy`, with an option"
+    " such as --wave 10%. `rollout abort` stops a rollout, and `create job` runs a command in waves."
+)
 
 #: Options of kubectl, with what does the same here.
 _OPTIONS = {
@@ -102,6 +109,8 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
             typed = shlex.join(arguments[length:]) or "--help"
             return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', typed)}"
     first, second = [*words, ""][:2]
+    if first in ("create", "set", "edit", "delete") and second in KINDS["rollout"]:
+        return _NO_ROLLOUT_WRITES
     # A suggestion keeps the options: without --dry-run or --domain, it would do something else.
     tail = arguments[len(words[:2]) :]
     kind, _, name = second.partition("/")

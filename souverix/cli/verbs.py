@@ -74,7 +74,7 @@ create = ResourceVerb(
     "create",
     help="Create a resource from options or from a file.\n\n"
     "\b\nsouverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway\n"
-    "souverixctl create rollout global/gateway-2 --target-version 2.0 --wave 10%",
+    "souverixctl create policy global/sip --version sip=2.0 --wave 10%",
 )
 set_ = ResourceVerb(
     "set",
@@ -99,6 +99,6 @@ wait = ResourceVerb(
     "wait",
     help="Wait until a resource meets a condition.\n\n"
     "\b\nsouverixctl wait node a1-gw-1 --for mode=LIVE\n"
-    "souverixctl wait rollout global/gateway-2 --for state=COMPLETED --wait-timeout 2h",
+    "souverixctl wait rollout global/sip --for state=COMPLETED --wait-timeout 2h",
 )
 ALL = (get, describe, create, set_, edit, delete, label, wait)

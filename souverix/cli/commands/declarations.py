@@ -15,23 +15,33 @@ from souverix.cli import options
 from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.artifacts import ARTIFACTS
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.fleet.policies import POLICIES
+from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
 from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
-from souverix.cli.commands.fleet.rollouts import ROLLOUTS
+from souverix.cli.commands.fleet.artifacts import POLICIES as SUPPLY_POLICIES
+from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLICIES
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.documents import parse_into, placed, read_documents
 from souverix.cli.resources import COMPUTED, Resource
 from souverix.client.errors import BadInput, ClientError
 
-#: The kinds of resources in files, by their fields. Those that others need come first. Role bindings are last, because
-#: they can take away the caller's own role.
+#: The kinds of resources in files, by the top-level key of their documents, in dependency order. Role bindings are
+#: last, because they can remove the caller's own role.
 KINDS = {
-    kind.field: kind
-    for kind in (DOMAINS, ARTIFACTS, POLICIES, NODES, RELATIONSHIPS, ROLLOUTS, BINDINGS)
+    "domain": DOMAINS,
+    "supplyPolicy": SUPPLY_POLICIES,
+    "artifact": ARTIFACTS,
+    "attestationPolicy": ATTESTATION_POLICIES,
+    "policy": POLICIES,
+    "node": NODES,
+    "relationship": RELATIONSHIPS,
+    "binding": BINDINGS,
 }
 
-#: The label that names the owner of a resource.
-OWNER_LABEL = "souverix/owner"
+#: The kinds that every domain has exactly once. They cannot be created, listed, labeled or deleted.
+SINGLETONS = (SUPPLY_POLICIES, ATTESTATION_POLICIES)
+
+#: The kinds whose document is the whole spec, so that removing a field from the file removes it from the fleet.
+POLICY_KINDS = (POLICIES, *SINGLETONS)
 
 #: The suffixes of the files that are read.
 FILE_SUFFIXES = (".yaml", ".yml", ".json")
@@ -44,7 +54,7 @@ class Declaration:
     kind: Resource
     #: The resource, with the fields that the file mentions.
     resource: Any
-    #: The paths of these fields, without those that clients cannot write.
+    #: The writable fields that the file replaces.
     mentioned: FieldMask
     #: File and document, for messages.
     where: str
@@ -57,6 +67,11 @@ class Declaration:
         self.mentioned.MergeMessage(
             self.resource, changed, replace_message_field=True, replace_repeated_field=True
         )
+        if self.kind is SUPPLY_POLICIES and current is not None:
+            # An older file must not drop published successions, because offline nodes need all of them.
+            published = current.spec.pin_successions
+            if set(changed.spec.pin_successions) < set(published):
+                changed.spec.pin_successions[:] = published
         return changed
 
 
@@ -93,21 +108,29 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
 
 def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
     """Returns the file of a resource below the directory of an export, and its document. Raises ClientError."""
-    domain = getattr(resource, "domain", resource.id)
-    collection = resource.name.split("/")[-2]
-    path = Path(domain, "domain" if kind is DOMAINS else f"{collection}/{resource.id}")
+    if kind is DOMAINS:
+        path = Path(resource.id, "domain")
+    else:
+        path = Path(resource.domain, resource.name.removeprefix(f"domains/{resource.domain}/"))
     if path.is_absolute() or ".." in path.parts:
         raise ClientError(f"the controller sent a name that is not valid: {resource.name}")
     unowned = kind.message()
     unowned.CopyFrom(resource)
-    if OWNER_LABEL in unowned.spec.labels:
+    if owner_of(unowned):
         del unowned.spec.labels[OWNER_LABEL]
     content = {
         # Maps have no order of their own.
         part: json.loads(json.dumps(value, sort_keys=True))
         for part, value in declared_fields(kind, unowned).items()
     }
-    return path.with_suffix(".yaml"), {kind.field: {"name": resource.name} | content}
+    key = next(key for key, each in KINDS.items() if each is kind)
+    return path.with_suffix(".yaml"), {key: {"name": resource.name} | content}
+
+
+def owner_of(resource: Any) -> str:
+    """Returns the owner of the files that declare a resource, or an empty string. `resource` may be None."""
+    labels: Mapping[str, str] = getattr(resource.spec, "labels", {}) if resource else {}
+    return labels.get(OWNER_LABEL, "")
 
 
 def declared_fields(kind: Resource, resource: Any) -> dict[str, Any]:
@@ -156,7 +179,7 @@ def declaration_in(document: Mapping[str, Any], where: str) -> Declaration:
     parse_into(content, resource, field)
     with placed(f"{field}.name"):
         resource.name = options.full_name(kind.names, resource.name, kind.listed_by)
-    paths = _mentioned(content, kind.message.DESCRIPTOR)
+    paths = ["spec"] if kind in POLICY_KINDS else _mentioned(content, kind.message.DESCRIPTOR)
     mentioned = FieldMask(paths=[p for p in paths if p.partition(".")[0] in _parts(kind)])
     return Declaration(kind, resource, mentioned, where)
 

@@ -11,7 +11,8 @@ from typing import Any
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
-from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
+from souverix.cli.commands.declarations import KINDS, POLICY_KINDS, SINGLETONS, Declaration, declared_fields, owner_of
+from souverix.cli.commands.fleet.policies import OWNER_LABEL
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.listing import items_of
@@ -36,6 +37,11 @@ class Change:
     obstacle: BadInput | None = None
 
     @property
+    def name(self) -> str:
+        """The full name of the resource."""
+        return str((self.after or self.before).name)
+
+    @property
     def action(self) -> str:
         """One of "create", "change" and "delete"."""
         return "create" if self.before is None else "delete" if self.after is None else "change"
@@ -43,7 +49,7 @@ class Change:
     @property
     def subject(self) -> str:
         """The resource as people call it, such as "policy region-a/base"."""
-        return f"{self.kind.noun} {options.short_name((self.after or self.before).name)}"
+        return f"{self.kind.noun} {options.short_name(self.name)}"
 
     @property
     def values(self) -> dict[str, dict[str, Any]]:
@@ -53,7 +59,7 @@ class Change:
             if resource is not None:
                 for path, value in _leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
-        return {p: v for p, v in by_path.items() if len(v) == 1 or v["before"] != v["after"]}
+        return {p: v for p, v in by_path.items() if len(v) == 1 or _differ(*v.values())}
 
     @property
     def closes_conflict(self) -> bool:
@@ -73,8 +79,11 @@ class Change:
         """The request that makes the change. It fails if somebody else has changed the resource meanwhile."""
         if self.after is None:
             return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
-        if self.before is None:
+        if self.before is None and self.kind not in SINGLETONS:
             return self.kind.creation(self.after)
+        if self.kind in POLICY_KINDS:
+            policy = self.kind.message(name=self.name, etag=self.after.etag, spec=self.after.spec)
+            return self.kind.request("Update", policy=policy, update_mask={"paths": ["spec"]})
         request = self.kind.request("Update")
         # A field of the spec is sent as a whole: its etag proves that the rest of it is unchanged.
         names = {".".join(path.split(".")[:2]) for path in self.values}
@@ -83,6 +92,11 @@ class Change:
         request.update_mask.MergeMessage(self.after, changed)
         changed.name, changed.etag = self.before.name, self.before.etag
         return request
+
+
+def _differ(before: Any, after: Any) -> bool:
+    # In Python, True equals 1.
+    return json.dumps(before, sort_keys=True) != json.dumps(after, sort_keys=True)
 
 
 def _leaf_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -107,7 +121,7 @@ def plan(
         for each in progress.track(declared, description="comparing"):
             before = _fetch_current(session, each)
             after = each.applied_to(before)
-            if new_owner := owner or _owner_of(before):
+            if each.kind not in SINGLETONS and (new_owner := owner or owner_of(before)):
                 after.spec.labels[OWNER_LABEL] = new_owner
             obstacle = _obstacle(each.where, before, after, owner, take_over)
             change = Change(each.kind, before, after, obstacle)
@@ -117,12 +131,12 @@ def plan(
         return changes
     names = {each.resource.name for each in declared}
     owned = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
-    for kind in reversed(KINDS.values()):
+    for kind in reversed([each for each in KINDS.values() if each not in SINGLETONS]):
         # Lists have domains after their parents, which must be deleted last.
         changes += [
             Change(kind, resource, None)
             for resource in reversed(list_declared(session, kind, filter=owned))
-            if _owner_of(resource) == owner and resource.name not in names
+            if owner_of(resource) == owner and resource.name not in names
         ]
     return changes
 
@@ -166,7 +180,7 @@ def _fetch_current(session: Session, declared: Declaration) -> Any:
 
 def _obstacle(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
     """Returns why the files of this owner cannot make a change, or None if they can."""
-    present_owner = _owner_of(before)
+    present_owner = owner_of(before)
     if present_owner not in ("", owner) and not take_over:
         return BadInput(
             f"{where}: it belongs to {present_owner}",
@@ -181,12 +195,13 @@ def _obstacle(where: str, before: Any, after: Any, owner: str, take_over: bool) 
     return None
 
 
-def _owner_of(resource: Any) -> str:
-    return resource.spec.labels.get(OWNER_LABEL, "") if resource is not None else ""
-
-
 def list_declared(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
     """Returns all resources of a kind, with their conflicts and the fields that files contain. Raises Refused."""
+    if kind in SINGLETONS:
+        domains = list_declared(session, KINDS["domain"], **fields)
+        names = (options.full_name(kind.names, domain.id) for domain in domains)
+        policies = (kind.fetch(session, name)[1] for name in names)
+        return [each for each in policies if each.spec.ByteSize()]
     request = kind.request("List")
     mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
     if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:

@@ -7,24 +7,26 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
 from souverix.cli import options
-from souverix.cli.commands.declarations import KINDS, file_of, read_declarations
-from souverix.cli.commands.fleet.rollouts import ENDED
+from souverix.cli.commands.declarations import KINDS, Declaration, file_of, read_declarations
+from souverix.cli.commands.fleet.policy_plan import plan_lines
+from souverix.cli.commands.fleet_rollouts import blockers_of, preview_of, unfinished_rollouts
 from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
 from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.output.output import styled
-from souverix.cli.results import warn_of_writes
+from souverix.cli.output.output import as_document, styled
+from souverix.cli.results import scoped_id, warn_of_writes
 from souverix.cli.session import Session, Verb
-from souverix.client.errors import ClientError
-from souverix.formatting import counted
+from souverix.client.errors import ClientError, Refused
+from souverix.client.rollouts import not_updated_in
+from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
@@ -59,11 +61,15 @@ _diff_options = combined(
 def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
     """Show what `apply` would change, field by field. Exit code 9: something would change; 0: nothing would.
 
+    Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are listed
+    too, but do not affect the exit code.
+
     \b
     souverixctl diff -f fleet/
     """
-    changes = plan(session, *read_declarations(path), prune=prune, take_over=take_over)
-    _show(session, changes)
+    owner, declared = read_declarations(path)
+    changes = plan(session, owner, declared, prune=prune, take_over=take_over)
+    _show(session, declared, changes)
     if changes:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
 
@@ -75,11 +81,12 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
     """Make the fleet match the files in a directory. It shows the changes first, as `diff` does.
 
-    Each document is one resource, as `get … -o yaml` prints it. Fields that it does not mention stay as they are. The
-    value `null` removes a field. An etag in a file is ignored.
+    Each document is one resource, as `get … -o yaml` prints it. A policy document is the policy's whole spec. For other
+    resources, omitted fields stay as they are, and `null` removes a field. An etag in a file is ignored.
 
     A document such as `owner: network-team` names the owner of all resources in the files. They get the label
     souverix/owner. --prune deletes only resources with this label, and files of other owners cannot change them.
+    A policy is pruned only when the other policies of its domain that declare the same components are complete.
 
     If somebody else changes a resource meanwhile, that resource is refused. The others are still applied, and the exit
     code is 1. You can then repeat the command.
@@ -91,8 +98,9 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
     output = session.output
-    changes = plan(session, *read_declarations(path), prune=prune, take_over=take_over)
-    _show(session, changes)
+    owner, declared = read_declarations(path)
+    changes = plan(session, owner, declared, prune=prune, take_over=take_over)
+    _show(session, declared, changes)
     if not changes:
         return
     node_count = count_nodes(session, changes)
@@ -100,17 +108,25 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
         confirm(session, node_count, {"yes": yes})
     elif sys.stdin.isatty() and not yes:
         click.confirm(f"Make {counted(len(changes), 'change')}?", abort=True, err=True)
-    receipts, refusals = [], []
+    receipts, refusals, waiting = [], [], {}
+    pending = {change.name: change for change in changes}
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
                 if change.obstacle:
                     raise change.obstacle
+                if blockers := blockers_of(session, change, pending.values()):
+                    waiting[change.subject] = blockers
+                    continue
                 receipts.append(session.connection.call(change.request).receipt)
+                if not receipts[-1].arrival_pending:
+                    del pending[change.name]
             except ClientError as refusal:
                 refusals.append((change, refusal))
     output.note(f"{counted(len(receipts), 'change')} made")
     warn_of_writes(session, receipts)
+    for subject, blockers in waiting.items():
+        output.warn(f"{subject}: {_waiting_to_prune(blockers)}; run `apply` again then")
     for change, error in refusals:
         verdict = "outcome unknown" if error.outcome_unknown else "not made"
         output.note(f"{verdict}: {change.action} {change.subject}", "bold red")
@@ -131,8 +147,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     """Write the declared resources to files. Each has its own file, which `apply` accepts without a change.
 
     The files are DIR/DOMAIN/domain.yaml, DIR/DOMAIN/nodes/NODE.yaml, DIR/DOMAIN/policies/ID.yaml and so on. Existing
-    files are replaced. Secrets stay encrypted. Supply policies, attestation policies, endorsement keys and TPM makers
-    are not written.
+    files are replaced. Secrets stay encrypted. Jobs, endorsement keys and TPM manufacturers are not exported.
 
     \b
     souverixctl export fleet/
@@ -143,8 +158,6 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         for resource in list_declared(
             session, kind, domain=domain, include_subtree=include_subtree
         ):
-            if isinstance(resource, rollout_pb2.Rollout) and resource.state in ENDED:
-                continue  # It would start again where it does not exist.
             path, document = file_of(kind, resource)
             resource_domain = path.parts[0]
             # Lists of domains also contain the domains directly below.
@@ -169,35 +182,64 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         )
 
 
-def _show(session: Session, changes: Sequence[Change]) -> None:
-    """Prints changes field by field."""
-    output = session.output
+def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[Change]) -> None:
+    """Prints the changes with their plans, and the unchanged policies that have not reached all of their nodes."""
+    output, documents = session.output, []
     for change in changes:
         if change.closes_conflict:
             output.warn(
                 f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
             )
+        fields, lines = _consequences(session, change, changes)
+        documents.append({"action": change.action, "resource": change.subject, "fields": change.values} | fields)
+        if output.is_table:
+            sign, colour = ACTIONS[change.action]
+            output.line(styled(f"{sign} {change.subject}", colour))
+            for line in (*_field_lines(change), *lines):
+                output.line(f"    {line}")
+    rollouts = unfinished_rollouts(session, declared, changes)
     if not output.is_table:
-        documents = [
-            {"action": change.action, "resource": change.subject, "fields": change.values}
-            | ({"obstacle": change.obstacle.message} if change.obstacle else {})
-            for change in changes
-        ]
-        output.document({"changes": documents})
+        output.document({"changes": documents, "rollouts": list(map(as_document, rollouts))})
         return
-    for change in changes:
-        sign, colour = ACTIONS[change.action]
-        output.line(styled(f"{sign} {change.subject}", colour))
-        if change.obstacle:
-            output.line(styled(f"    not possible: {change.obstacle.message}", "red"))
-        if change.after is None:
-            continue
-        for path, sides in change.values.items():
-            before = "" if change.before is None else f"{_text(sides, 'before')} → "
-            output.line(f"    {path}: {before}{_text(sides, 'after')}")
-    counts = Counter(change.action for change in changes)
-    text = ", ".join(f"{number} to {action}" for action, number in counts.items())
-    output.note(text or "the fleet is as the files say")
+    for rollout in rollouts:
+        output.line(styled(f"! policy {scoped_id(rollout)}: {_describe(rollout)}", "yellow"))
+    if counts := Counter(change.action for change in changes):
+        output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
+    else:
+        output.note("nothing to apply; see `rollout status`" if rollouts else "the fleet is as the files say")
+    if len(changes) > 1 and any("preview" in each for each in documents):
+        output.note("each plan ignores the other changes")
+
+
+def _consequences(session: Session, change: Change, changes: Sequence[Change]) -> tuple[dict[str, Any], list[str]]:
+    """Returns what blocks a change, or else its plan, both as JSON fields and as lines of text."""
+    if change.obstacle:
+        return {"obstacle": change.obstacle.message}, [f"not possible: {change.obstacle.message}"]
+    if blockers := blockers_of(session, change, changes):
+        return {"waitingFor": blockers}, [_waiting_to_prune(blockers)]
+    try:
+        preview = preview_of(session, change)
+    except Refused as error:  # For example, the user is only a viewer, or the domain does not exist yet.
+        return {"previewError": error.message}, [f"plan: unknown ({error.message})"]
+    return ({"preview": as_document(preview)}, list(plan_lines(preview))) if preview else ({}, [])
+
+
+def _field_lines(change: Change) -> Iterator[str]:
+    for path, sides in change.values.items() if change.after else ():
+        before = "" if change.before is None else f"{_text(sides, 'before')} → "
+        yield f"{path}: {before}{_text(sides, 'after')}"
+
+
+def _waiting_to_prune(blockers: Sequence[str]) -> str:
+    names = ", ".join(map(options.short_name, blockers))
+    return f"waiting to prune until {names} {'is' if len(blockers) == 1 else 'are'} complete"
+
+
+def _describe(rollout: rollout_pb2.Rollout) -> str:
+    state = enum_field_name(rollout, "state") if rollout.state else "starting"
+    prefix = "degraded, " if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED else ""
+    details = rollout.reason or not_updated_in(rollout.waves)
+    return f"{prefix}rollout of revision {rollout.revision} is {state}" + (details and f": {details}")
 
 
 def _text(sides: Mapping[str, Any], side: str) -> str:

@@ -39,7 +39,7 @@ from souverix.trust.secret_values import Names
 def encrypt(session: Session, path: Path, key_holder: str | None) -> None:
     """Encrypt the !secret values in files, in place. The rest of each file stays as it is.
 
-    A secret of a policy or a rollout is encrypted for its domain, and that of a node for this node. They must exist.
+    A secret of a policy is encrypted for its domain, and that of a node for this node. They must exist.
 
     \b
     souverixctl create secrets -f fleet/

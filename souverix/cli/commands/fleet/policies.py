@@ -8,6 +8,8 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.component_options import declaration_options
+from souverix.cli.commands.fleet.policy_plan import preview_write
+from souverix.cli.commands.fleet.strategy import strategy_options
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import NodeImpact, Resource
@@ -17,6 +19,22 @@ from souverix.cli.waiting import add_wait
 from souverix.client.software import declared_versions, format_versions
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
+
+#: The label that names the owner of the files that declare a resource.
+OWNER_LABEL = "souverix/owner"
+
+
+def ownership_warning(policy: policy_pb2.Policy) -> str:
+    """Returns a warning about a manual change if files own the policy, or else an empty string."""
+    owner = policy.spec.labels.get(OWNER_LABEL, "")
+    return owner and f"the files of {owner} own this policy: update them too, or the next `apply` reverts this change"
+
+
+def _revision(policy: policy_pb2.Policy) -> str:
+    if policy.degraded_reason:
+        return f"{policy.latest_revision} (degraded)"
+    return policy.latest_revision + (" (awaiting approval)" if policy.awaits_approval else "")
+
 
 POLICIES = Resource(
     message=policy_pb2.Policy,
@@ -28,6 +46,7 @@ POLICIES = Resource(
         "POLICY": scoped_id,
         "VERSION": "spec.version",
         "COMPONENTS": lambda policy: format_versions(declared_versions(policy.spec)),
+        "REVISION": _revision,
         "PRIORITY": "spec.priority",
         "ENFORCED": "spec.enforced",
         Minor("WRITTEN BY"): "update_principal",
@@ -45,7 +64,7 @@ POLICIES = Resource(
         options.key_holder_option,
         option(
             "--priority N",
-            "Of several policies of this domain, the one with the highest priority decides, then the newest."
+            "Of several policies of this domain, the one with the highest priority decides. Names break ties."
             " Default: 0.",
             type=click.IntRange(-(2**31), 2**31 - 1),
         ),
@@ -61,7 +80,16 @@ POLICIES = Resource(
             multiple=True,
         ),
         options.constraint_options,
+        strategy_options,
+        option(
+            "--component-order NAME",
+            "The order in which a node updates components during a rollout. Repeatable. Default: by name.",
+            "strategy__component_order",
+            multiple=True,
+        ),
     ),
+    preview=preview_write,
+    warning=lambda policy, _: ownership_warning(policy),
     node_impact=NodeImpact(
         methods=("Create", "Update", "Delete"),
         fields=[
@@ -77,7 +105,9 @@ POLICIES = Resource(
 POLICIES.add_get()
 POLICIES.add_describe()
 POLICIES.add_create("--version sip=2.1.0 --config sip:stir.mode=enforce")
-POLICIES.add_set("--version sip=2.1.1 --enforced")
+POLICIES.add_set("--version sip=2.1.1 --wave 10%",
+"\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones reach the"
+" nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.")
 POLICIES.add_delete("Policies of the domains above and below still apply.")
 add_edit(POLICIES)
 add_label(POLICIES)

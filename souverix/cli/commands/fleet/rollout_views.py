@@ -1,31 +1,19 @@
-"""Shows rollouts: waves as bars, the budget as a tree of domains, and nodes that are not updated."""
+"""Prints a rollout's status: waves as bars, the budget as a tree of domains, and the nodes that are not updated."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 
-from souverix.cli.output.times import seconds_of
 from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
-from souverix.client.rollouts import (
-    cut_off_notes,
-    describe_update,
-    nodes_in,
-    not_updated_in,
-    vulnerability_lines,
-    without_pending,
-)
-from souverix.formatting import counted, format_duration
+from souverix.client.rollouts import cut_off_notes, is_job, nodes_in, not_updated_in, updated_in
+from souverix.formatting import counted
 from souverix.v1 import rollout_pb2
 
-#: Characters of a full bar.
 BAR_WIDTH = 20
 
-#: Domains and nodes that `status` shows.
-FEW = 10
-
-#: Columns of the waves, besides their names and bars.
-WAVES = {
+#: The fields of `RolloutWaveCounts` by heading. A column is shown only if it counts a node.
+WAVE_COLUMNS = {
     "READY": "ready",
     "UPDATING": "updating",
     "SOAKING": "soaking",
@@ -33,23 +21,18 @@ WAVES = {
     "SILENT": "silent",
     "STUCK": "stuck",
     "AWAY": "deferred",
+    "OVERRIDDEN": "overridden",
+    "BLOCKED": "blocked",
 }
-
-#: Further columns, which are shown if they have nodes.
-LEFT_OUT = {"SKIPPED": "skipped", "SUPERSEDED": "superseded"}
-_ALL = {"UPDATED": "succeeded", **WAVES, **LEFT_OUT}
-
-#: The budget for unavailable nodes, by domain.
 DOMAIN_COLUMNS: Columns = {
     "DOMAIN": "domain",
-    "GRANTED": "granted.unavailable",
-    "RETURNED": "returned.unavailable",
-    "IN USE": "used.unavailable",
+    "GRANTED": "granted",
+    "RETURNED": "returned",
+    "IN USE": "used",
     "SILENT": "silent",
-    "LACKING": "lacking.unavailable",
+    "LACKING": "lacking",
     "MARKS": lambda domain: "unreachable" if domain.unreachable else "",
 }
-PLANNED: Columns = {"DOMAIN": "domain", "READY": "ready", "AWAY": "deferred"}
 NODE_COLUMNS: Columns = {
     "NODE": "node",
     "DOMAIN": "domain",
@@ -59,141 +42,89 @@ NODE_COLUMNS: Columns = {
 }
 
 
-def show_plan(
-    session: Session, spec: rollout_pb2.RolloutSpec, plan: rollout_pb2.PlanRolloutResponse
-) -> None:
-    """Prints which nodes a rollout would update, and what would stop it."""
-    shown = ["READY", "AWAY"]
-    shown += [h for h, f in _ALL.items() if h not in shown and _has_nodes(plan.waves, f)]
-    rows = [
-        (name, *(str(getattr(counts, _ALL[heading])) for heading in shown))
-        for name, counts in _named(spec, plan.waves)
-    ]
-    session.output.table(("WAVE", *shown), rows, "")
-    session.output.line()
-    show_table(session, PLANNED, plan.domains, "no node is to be updated")
-    nodes = sum(domain.ready + domain.deferred for domain in plan.domains)
-    time = format_duration(seconds_of(plan.shortest_time))
-    session.output.note(
-        f"{counted(nodes, 'node')}; about {time}, going by their earlier updates (10m for a node that has had none)"
-    )
-    for change in plan.vulnerability_changes:
-        where = f" on {counted(change.nodes, 'node')}" if change.to_version else ""
-        feeds = f", by advisories up to {change.feed_time.ToJsonString()[:10]}" * change.HasField(
-            "feed_time"
-        )
-        session.output.line()
-        session.output.line(f"Vulnerabilities, {describe_update(change)}{where}{feeds}:")
-        for line in vulnerability_lines(change):
-            session.output.line(f"  {line}")
-    for obstacle in plan.obstacles:
-        session.output.warn(f"it would stop: {obstacle}")
-    show_warnings(session, plan.warnings)
-
-
-def show_warnings(session: Session, warnings: Iterable[str]) -> None:
-    """Prints important notes."""
-    for warning in warnings:
-        session.output.warn(warning)
-
-
-def _has_nodes(waves: Iterable[rollout_pb2.RolloutWaveCounts], field: str) -> bool:
-    return any(getattr(counts, field) for counts in waves)
-
-
-def show_reasons(session: Session, reply: rollout_pb2.ExplainRolloutResponse) -> None:
-    """Prints whether it is safe to go on with a rollout, and why nodes are not updated."""
-    session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
-    _show_domains(session, reply.domains)
-    show_table(session, NODE_COLUMNS, reply.nodes, without_pending(reply))
-    if reply.node_count > len(reply.nodes):
-        session.output.note(f"{reply.node_count - len(reply.nodes)} more nodes are not updated")
-    show_warnings(session, cut_off_notes(reply.domains))
-
-
-def _named(
-    spec: rollout_pb2.RolloutSpec, waves: Iterable[rollout_pb2.RolloutWaveCounts]
-) -> Iterator[tuple[str, rollout_pb2.RolloutWaveCounts]]:
-    """Yields the counts of each wave with the name that people see."""
-    names = [wave.name for wave in spec.waves]
-    for number, counts in enumerate(waves):
-        name = names[number] if number < len(names) else "others" if names else ""
-        yield f"{number + 1} {name}".strip(), counts
-
-
 def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
-    """Prints how far a rollout is."""
+    """Prints a rollout's state and the progress of its waves."""
     output = session.output
-    output.line(scoped_id(rollout), word(rollout, "state"), rollout.reason)
+    subject = rollout.summary
+    if not is_job(rollout):
+        subject = f"revision {rollout.revision}" + (f" ({subject})" if subject else "")
+    output.line(scoped_id(rollout), subject, word(rollout, "state"), *filter(None, [rollout.reason]))
     if rollout.awaits_approval:
-        command = f"souverixctl rollout approve {scoped_id(rollout)} --etag {rollout.etag}"
-        output.note(f"it awaits the approval of a person who has not written it: {command}")
+        which = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
+        output.note(f"another user must approve it: souverixctl rollout approve {scoped_id(rollout)} {which}")
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
-    columns = WAVES | {
-        h: field for h, field in LEFT_OUT.items() if _has_nodes(rollout.waves, field)
+    if not nodes_in(*rollout.waves):
+        return
+    if not is_job(rollout) and rollout.target_revision not in ("", rollout.revision):
+        output.line(f"progress toward revision {rollout.target_revision}:")
+    columns = {
+        heading: field
+        for heading, field in WAVE_COLUMNS.items()
+        if any(getattr(counts, field) for counts in rollout.waves)
     }
-    rows: list[tuple[str, ...]] = []
-    for wave, counts in _named(rollout.spec, rollout.waves):
-        numbers = [str(getattr(counts, field) or "") for field in columns.values()]
-        rows.append((wave, _bar(counts), *numbers))
-    output.table(("WAVE", "UPDATED", *columns), rows, "no node was counted yet")
-    if others := not_updated_in(rollout.waves):
-        output.note(f"updated: {updated_share(rollout)}; {others}")
-    used, budget = rollout.used, rollout.budget
-    in_progress = sum(wave.updating + wave.soaking for wave in rollout.waves)
-    failed = sum(wave.failed for wave in rollout.waves)
-    output.note(
-        f"{in_progress} in progress, {failed} failed (limit {budget.failures});"
-        f" {used.unavailable} unavailable (limit {budget.unavailable})"
+    rows = [
+        (
+            _wave_name(rollout.strategy, index),
+            _bar(counts),
+            *(str(getattr(counts, field) or "") for field in columns.values()),
+        )
+        for index, counts in enumerate(rollout.waves)
+    ]
+    output.table(("WAVE", "UPDATED", *columns), rows, "")
+    totals = (
+        f"updated: {updated_share(rollout)}",
+        not_updated_in(rollout.waves),
+        f"{rollout.used} unavailable (limit {rollout.budget})",
     )
+    output.note("; ".join(filter(None, totals)))
 
 
-def show_details(session: Session, reply: rollout_pb2.ExplainRolloutResponse) -> None:
-    """Prints the domains with most nodes in an update, and the first nodes that are not updated."""
-    session.output.line()
-    top = [each for each in reply.domains if _depth(each, reply.domains) < 2]
-    busiest = sorted(top, key=lambda domain: -domain.used.unavailable)[:FEW]
-    _show_domains(session, [each for each in top if each in busiest])
-    if reply.nodes:
-        session.output.line()
-        show_table(session, NODE_COLUMNS, reply.nodes)
-    omitted = {
-        "domain": len(reply.domains) - len(busiest),
-        "node": reply.node_count - len(reply.nodes),
-    }
-    if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number]:
-        session.output.note(f"{', '.join(more)}: see `rollout explain`")
-    show_warnings(session, cut_off_notes(reply.domains))
-
-
-def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain]) -> None:
-    """Prints the budget as a tree."""
-    rows = []
-    for domain in domains:
-        _, *numbers = cells(DOMAIN_COLUMNS, domain)
-        rows.append(("  " * _depth(domain, domains) + domain.domain, *numbers))
-    session.output.table(tuple(DOMAIN_COLUMNS), rows, "no domain takes part yet")
-
-
-def _depth(domain: rollout_pb2.RolloutDomain, domains: Sequence[rollout_pb2.RolloutDomain]) -> int:
-    """Returns how many domains are above one."""
-    parents = {each.domain: each.parent for each in domains}
-    depth, parent = 0, domain.parent
-    while parent:
-        depth, parent = depth + 1, parents.get(parent, "")
-    return depth
+def show_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int) -> None:
+    """Prints the verdict, the `limit` domains that hold most slots, and the nodes that are not updated."""
+    output = session.output
+    if report.advice:
+        output.line()
+        output.line(word(report, "advice"), "; ".join(report.reasons))
+    if len(report.domains) > 1:
+        output.line()
+        _show_domains(session, report.domains, limit)
+    if report.nodes:
+        output.line()
+        show_table(session, NODE_COLUMNS, report.nodes)
+    omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
+    if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number > 0]:
+        output.note(f"{' and '.join(more)} not shown; raise --limit")
+    for note in cut_off_notes(report.domains):
+        output.warn(note)
 
 
 def updated_share(rollout: rollout_pb2.Rollout) -> str:
-    """Returns how many of a rollout's nodes are updated, such as "3/5"; empty if none is counted."""
+    """Returns the share of nodes that are up to date, such as "3/5", or an empty string if there are no nodes."""
     nodes = nodes_in(*rollout.waves)
-    return f"{sum(wave.succeeded for wave in rollout.waves)}/{nodes}" if nodes else ""
+    return f"{updated_in(*rollout.waves)}/{nodes}" if nodes else ""
+
+
+def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int) -> None:
+    busiest = sorted(domains, key=lambda each: each.returned - each.granted)
+    shown = {each.domain for each in busiest[:limit]}
+    rows, depths = [], dict[str, int]()
+    for each in domains:
+        depth = depths[each.domain] = depths.get(each.parent, -1) + 1
+        if each.domain in shown:
+            rows.append(("  " * depth + each.domain, *cells(DOMAIN_COLUMNS, each)[1:]))
+    session.output.table(tuple(DOMAIN_COLUMNS), rows, "")
+
+
+def _wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
+    waves = strategy.waves
+    name = waves[index].name if index < len(waves) else "others" if waves else ""
+    return f"{index + 1} {name}".strip()
 
 
 def _bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
     """Draws the share of updated nodes, such as "█████░░░░░ 50%"."""
-    nodes = nodes_in(counts)
-    filled = BAR_WIDTH * counts.succeeded // nodes if nodes else 0
-    share = f" {100 * counts.succeeded // nodes}%" if nodes else ""
+    updated, nodes = updated_in(counts), nodes_in(counts)
+    filled = BAR_WIDTH * updated // nodes if nodes else 0
+    share = f" {100 * updated // nodes}%" if nodes else ""
     return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{share}"

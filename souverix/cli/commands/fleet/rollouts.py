@@ -1,409 +1,232 @@
-"""Rollouts: create, follow, approve, pause, resume, retry, abort and undo them. A rollout is named DOMAIN/ID."""
+"""Commands that follow and control rollouts. A rollout has the name of its policy or job."""
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import click
 
 from souverix.cli import options
-from souverix.cli.commands.fleet.rollout_views import (
-    FEW,
-    show_details,
-    show_plan,
-    show_reasons,
-    show_rollout,
-    show_warnings,
-    updated_share,
-)
-from souverix.cli.confirmation import confirm, yes_option
-from souverix.cli.editing import add_edit, add_label
+from souverix.cli.commands.fleet.policies import POLICIES, ownership_warning
+from souverix.cli.commands.fleet.rollout_views import show_details, show_rollout, updated_share
+from souverix.cli.confirmation import Subtree, confirm, dry_run, yes_option
+from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.output.times import parse_duration
-from souverix.cli.requests import fill, fill_spec, send
-from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import labels, present, present_write, scoped_id
+from souverix.cli.requests import fill, send
+from souverix.cli.resources import Resource
+from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
-from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
-from souverix.client.rollouts import (
-    action_warnings,
-    describe_content,
-    nodes_in,
-    not_updated_in,
-    plan_of,
-    undo_of,
-    versions_of,
-)
-from souverix.settings.options import option
-from souverix.v1 import command_pb2, node_pb2, rollout_pb2
-
-#: A wave as users write it: a name, a share and a filter, of which at least one of the last two is given.
-_WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
-
-#: A threshold at the end of a wave.
-_THRESHOLD = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)")
-
-#: The field of a wave for each threshold and unit.
-_THRESHOLDS = {
-    ("max-failed", ""): "max_failed",
-    ("max-failed", "%"): "max_failed_percent",
-    ("min-succeeded", ""): "min_succeeded",
-    ("min-domains", ""): "min_domains",
-}
-
-#: The states of a rollout that has ended. Only a person, or a node that joins later, changes them.
-ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
-
-#: A watch ends in these states. A paused rollout goes on only when a person says so.
-_AT_REST = (*ENDED, rollout_pb2.ROLLOUT_STATE_PAUSED)
-
-
-def read_wave(text: str) -> rollout_pb2.RolloutWave:
-    """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; max-failed=2". Raises BadInput."""
-    if threshold := _THRESHOLD.fullmatch(text.strip()):
-        if (field := _THRESHOLDS.get((threshold["name"], threshold["unit"]))) is None:
-            raise BadInput(
-                f"{text.rpartition(';')[2].strip()!r} is no threshold of a wave",
-                "write max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
-            )
-        wave = read_wave(threshold["wave"])
-        setattr(wave, field, int(threshold["number"]))
-        return wave
-    match = _WAVE.fullmatch(text.strip())
-    if match is None or not (match["percent"] or match["filter"]):
-        raise BadInput(
-            f"{text!r} is no wave",
-            "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
-        )
-    return rollout_pb2.RolloutWave(
-        name=match["name"] or "",
-        percent=int(match["percent"] or 0),
-        node_filter=match["filter"],
-    )
-
-
-def read_action(text: str) -> command_pb2.Action:
-    """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
-    name, _, argument = text.partition(" ")
-    if name == "restart":
-        return command_pb2.Action(restart=command_pb2.Restart(component=argument))
-    if name == "run-script" and argument:
-        return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
-    raise BadInput(
-        f"{text!r} is no action", "write restart, 'restart COMPONENT' or 'run-script NAME'"
-    )
-
-
-def _warn_of_plan(session: Session, rollout: rollout_pb2.Rollout) -> None:
-    """Prints what may not work in a rollout that is about to be written. Raises BadInput if it brings nothing."""
-    if not (
-        rollout.spec.target.ByteSize() or rollout.spec.undoes or rollout.spec.HasField("action")
-    ):
-        raise BadInput(
-            "the rollout brings its nodes nothing",
-            "give --target-version, --target-component, --config or --policy",
-        )
-    _, domain, _, id = rollout.name.split("/")
-    request = rollout_pb2.PlanRolloutRequest(domain=domain, rollout_id=id, spec=rollout.spec)
-    # The write itself says best why it is refused.
-    with suppress(Refused):
-        show_warnings(session, session.connection.call(request).warnings)
-
+from souverix.client.rollouts import cut_off_notes, is_at_rest, is_job, not_updated_in
+from souverix.settings.options import Decorator, option
+from souverix.v1 import policy_pb2, rollout_pb2
 
 ROLLOUTS = Resource(
     message=rollout_pb2.Rollout,
     noun="rollout",
     plural="rollouts",
-    names="domains/*/rollouts/*",
-    example="global/gateway-2",
+    names=POLICIES.names,
+    example="global/sip",
+    writable=(),
     columns={
         "ROLLOUT": scoped_id,
+        "REVISION": lambda rollout: "(job)" if is_job(rollout) else rollout.revision,
+        "CONTENT": "summary",
         "STATE": "state",
         "UPDATED": updated_share,
         "OTHERS": lambda rollout: not_updated_in(rollout.waves),
-        "VERSION": versions_of,
-        Minor("WRITTEN BY"): "update_principal",
-        Minor("AGE"): "update_time",
+        Minor("SINCE"): "state_time",
         "REASON": "reason",
-        Wide("LABELS"): labels,
+        Wide("STABLE"): "stable_revision",
     },
-    spec_options=(
-        option("--display-name NAME", "Name shown to people."),
-        option("--target-version VERSION", "Version that nodes get."),
-        options.component_option,
-        options.updater_option,
-        option(
-            "--component-order NAME",
-            "Components in the order in which a node changes them. Repeatable. Default: its own, then by name.",
-            multiple=True,
-        ),
-        option(
-            "--allow-downgrade/--no-allow-downgrade",
-            "Whether nodes that run a later version get the target too. Default: they are skipped.",
-            default=None,
-        ),
-        options.config_options,
-        options.secret_option,
-        options.key_holder_option,
-        option(
-            "--config-mode MODE",
-            "merge: other keys stay, and null removes a key. replace: it is the whole document. Default: merge.",
-            "configuration_mode",
-            type=options.EnumChoice(node_pb2.ConfigurationMode),
-        ),
-        option("--policy ID", "Policy that nodes get."),
-        option(
-            "--action ACTION",
-            "Instead of a version or a policy: what each node does once. restart (the agent), 'restart COMPONENT', or"
-            " 'run-script NAME'.",
-            type=read_action,
-        ),
-        options.node_filter_options("node_filter"),
-        option(
-            "--wave WAVE",
-            "Nodes that come first: a filter, a percentage, or both, perhaps with a name. Repeatable, in order. All"
-            " others are the last wave. Default: one wave. Thresholds follow semicolons, as in '10%; max-failed=5%':"
-            " max-failed (a number or a share; by default 0 in the first wave), min-succeeded, min-domains.",
-            "waves",
-            multiple=True,
-            type=read_wave,
-        ),
-        option(
-            "--max-unavailable N",
-            "Most nodes that are in an update, or unhealthy after it, at the same time. Default: 10.",
-            type=click.IntRange(min=1),
-        ),
-        option(
-            "--max-failures N",
-            "Most nodes whose update may fail. Then the rollout pauses. Default: 10.",
-            type=click.IntRange(min=1),
-        ),
-        option(
-            "--soak-time DURATION",
-            "How long a node must stay healthy until it counts as updated. Default: 1m.",
-            type=parse_duration,
-        ),
-        option(
-            "--node-timeout DURATION",
-            "How long the update of a node may take. Then the node counts as silent. Default: 1h.",
-            type=parse_duration,
-        ),
-        option(
-            "--condition FILTER",
-            "Update a node only while it matches, such as 'version >= 1.8 AND battery >= 50'. Until then, it waits.",
-        ),
-        option(
-            "--needs-approval",
-            "Another person must approve it before it starts, and after each edit. This cannot be taken back.",
-            default=None,
-        ),
-        option("--override-constraints REASON", options.ABOUT_OVERRIDE),
-    ),
-    node_impact=NodeImpact(
-        methods=("Create", "Update"),
-        fields=("target", "action", "undoes", "node_filter"),
-        node_filter=lambda spec: spec.node_filter,
-    ),
-    preview=_warn_of_plan,
 )
-ROLLOUTS.add_get()
+ROLLOUTS.add_get("A rollout has the name of its policy.")
 ROLLOUTS.add_describe()
-ROLLOUTS.add_create("--target-version 2.0 --wave 'canary: tags:lab' --wave 10%")
-ROLLOUTS.add_set(
-    "--max-failures 20",
-    "\n\nEach change begins with the first wave again. If a release or the policy of the target has changed, give the"
-    " same target again.",
-)
-ROLLOUTS.add_delete("Nodes keep what they have.")
-add_edit(ROLLOUTS)
-add_label(ROLLOUTS)
 add_wait(ROLLOUTS, "state=COMPLETED")
+
+
+def _components(revision: policy_pb2.PolicyRevision) -> str:
+    names = (
+        f"{name}={each.target_version}" if each.target_version else name
+        for name, each in revision.spec.components.items()
+    )
+    return "(deleted)" if revision.deleted else ",".join(sorted(names))
+
+
+REVISION_COLUMNS: Columns = {
+    "REVISION": "id",
+    "STATE": "state",
+    "COMPONENTS": _components,
+    "AUTHOR": "author",
+    Minor("AGE"): "create_time",
+    Wide("APPROVER"): "approver",
+    "CAUSE": "cause",
+    "REASON": "reason",
+}
 
 group = Verbs(
     "rollout",
-    help="Plan, follow, approve, pause and undo rollouts.\n\n"
-    "A rollout brings a new version to many nodes, wave by wave. `create rollout` starts one, and"
-    " `get rollouts` lists them. "
-    "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"
-    " too many updates fail, the rollout pauses.\n\n"
-    "\b\nsouverixctl create rollout global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%\n"
-    "souverixctl rollout status global/gateway-2 --watch",
+    help="Follow, approve, pause and undo rollouts.\n\n"
+    "Every edit of a policy creates a revision. If the policy has a strategy, the revision reaches its nodes in waves."
+    " Each domain updates its own nodes, also during a partition, and offline nodes are updated when they return.\n\n"
+    "\b\nsouverixctl set policy global/sip --version sip=2.0 --wave 'canary: tags:lab' --wave 10%\n"
+    "souverixctl rollout status global/sip --watch",
 )
 
+_job_option = option("--job", "The name is that of a job instead of a policy.", "names_job")
 
-@group.command("plan")
-@ROLLOUTS.draft_options
-def plan(session: Session, **given: Any) -> None:
-    """Say which nodes a rollout would update, what would stop it, and what may not work. Nothing is written.
 
-    It also says which vulnerabilities the new releases fix and bring.
-
-    It takes the same options as `create rollout`. If the rollout exists, they change it as in `set rollout`.
-
-    \b
-    souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%
-    """
-    has_file = given["file"] is not None
-    draft = ROLLOUTS.creation(ROLLOUTS.draft(session, given))
-    try:
-        _, edited = ROLLOUTS.fetch(session, f"domains/{draft.domain}/rollouts/{draft.rollout_id}")
-    except Refused as error:
-        if error.code is not StatusCode.NOT_FOUND:
-            raise
-        send(session, draft, {"validate_only": True})
-    else:
-        if not has_file:
-            draft.spec.CopyFrom(edited.spec)
-            fill_spec(draft.spec, given)
-        session.output.note(f"{scoped_id(edited)} exists: this is the plan for `set rollout`")
-    reply = session.connection.call(plan_of(draft))
-
-    present(session, reply, partial(show_plan, session, draft.spec, reply))
+def _rollout_name(name: str, names_job: bool) -> str:
+    _, domain, _, id = name.split("/")
+    return f"domains/{domain}/jobs/{id}" if names_job else name
 
 
 @group.command("status")
-@ROLLOUTS.argument
-@option("-w --watch", "Show every change, until it is completed, aborted, paused or deleted.")
-def status(session: Session, name: str, watch: bool) -> None:
-    """Show how far a rollout is, and what it waits for.
+@POLICIES.argument
+@_job_option
+@option("-w --watch", "Show every change until the rollout completes, pauses or has rolled back.")
+@option("--limit N", "Maximum number of nodes and of domains to show.", type=click.IntRange(1, 1000), default=20)
+def status(session: Session, name: str, names_job: bool, watch: bool, limit: int) -> None:
+    """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
     \b
-    souverixctl rollout status global/gateway-2 --watch
+    souverixctl rollout status global/sip --watch
     """
+    name, output = _rollout_name(name, names_job), session.output
+    _, rollout = ROLLOUTS.fetch(session, name)
+    if output.is_table:
+        show_rollout(session, rollout)
+    if watch and not is_at_rest(rollout):
+        rollout = _watch(session, rollout)
+    report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=limit))
+    if output.is_table:
+        show_details(session, report, limit)
+    else:
+        output.document({"rollout": as_document(rollout), **as_document(report)})
 
-    def show_nodes() -> None:
-        if session.output.is_table:
-            details = rollout_pb2.ExplainRolloutRequest(name=name, page_size=FEW)
-            show_details(session, session.connection.call(details))
 
-    reply, rollout = ROLLOUTS.fetch(session, name)
-    present(session, reply, partial(show_rollout, session, rollout))
-    for content in rollout.contents if session.output.is_table else ():
-        session.output.note(describe_content(content))
-    show_nodes()
-    if not watch or rollout.state in _AT_REST:
+def _watch(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
+    """Prints every change of a rollout until it is at rest, and returns its last status."""
+    name = rollout.name
+    request = rollout_pb2.WatchRolloutsRequest(domain=rollout.share_domain or rollout.domain)
+    for step in session.connection.watch(request):
+        latest = step.changed
+        # Watches omit shares, and drop unstaged or deleted policies once they are complete.
+        if step.bookmark or step.deleted == name:
+            _, latest = ROLLOUTS.fetch(session, name)
+        if latest.name == name and latest != rollout:
+            rollout = latest
+            if session.output.is_table:
+                show_rollout(session, rollout)
+            if is_at_rest(rollout):
+                break
+    return rollout
+
+
+@group.command("history")
+@POLICIES.argument
+@option("--revision REVISION", "Show the content of this revision.")
+def history(session: Session, name: str, revision: str | None) -> None:
+    """List a policy's revisions, newest first. This also works for a deleted policy.
+
+    \b
+    souverixctl rollout history global/sip
+    souverixctl rollout history global/sip --revision 7-3fa9c1d2
+    """
+    reply = session.connection.fetch_all(policy_pb2.ListPolicyRevisionsRequest(name=name))
+    if not revision:
+        present_rows(session, reply, REVISION_COLUMNS, reply.revisions, "no revisions")
         return
-    for step in session.connection.watch(rollout_pb2.WatchRolloutsRequest(domain=rollout.domain)):
-        if step.deleted == name:
-            session.output.warn(f"{scoped_id(rollout)} was deleted")
-            return
-        if step.changed.name == name and step.changed != rollout:
-            rollout = step.changed
-            present(session, step, partial(show_rollout, session, rollout))
-            if rollout.state in _AT_REST:
-                show_nodes()
-                return
+    by_id = {each.id: each for each in reply.revisions}
+    if revision not in by_id:
+        raise BadInput(
+            f"policy {options.short_name(name)} has no revision {revision}",
+            "list its revisions by leaving out --revision",
+        )
+    present_details(session, by_id[revision], by_id[revision])
 
 
-@group.command("explain")
-@ROLLOUTS.argument
-@option(
-    "--limit N",
-    "Most nodes that are shown.",
-    "page_size",
-    type=click.IntRange(1, 1000),
-    default=100,
-)
-def explain(session: Session, name: str, page_size: int) -> None:
-    """Say whether it is safe to go on, and why nodes are not updated yet.
+def _add_action(verb: str, outcome: str, about: str, reason: Decorator = options.reason_option) -> None:
+    action = f"ROLLOUT_ACTION_{verb.upper()}"
+    example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
 
-    The answer is SAFE, WAIT, UNSAFE or UNKNOWN. The table of domains shows who has the slots in the budget.
-
-    \b
-    souverixctl rollout explain global/gateway-2
-    """
-    request = rollout_pb2.ExplainRolloutRequest(name=name, page_size=page_size)
-    reply = session.connection.call(request)
-
-    present(session, reply, partial(show_reasons, session, reply))
-
-
-def _add_action(name: str, done: str, about: str, action: rollout_pb2.RolloutAction) -> None:
-    @group.command(name, help=f"{about}\n\n\b\nsouverixctl rollout {name} global/gateway-2")
-    @ROLLOUTS.argument
-    @options.reason_option
+    @group.command(verb, help=f"{about}\n\n\b\n{example}")
+    @POLICIES.argument
+    @_job_option
+    @option("--revision REVISION", "Fail unless the command applies to this revision.")
+    @reason
     @options.change_options
-    def run(session: Session, **given: Any) -> None:
-        reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
-        warnings = []
-        # The order is written, whether or not it can be explained.
-        with suppress(Refused):
-            request = rollout_pb2.ExplainRolloutRequest(name=given["name"], page_size=1)
-            warnings = action_warnings(action, session.connection.call(request))
-        is_in_vain = warnings and action == rollout_pb2.ROLLOUT_ACTION_RESUME
-        outcome = "cannot go on" if is_in_vain else done
-        present_write(session, reply, f"rollout {options.short_name(given['name'])} {outcome}")
-        show_warnings(session, warnings)
+    def run(session: Session, name: str, names_job: bool, **given: Any) -> None:
+        name = _rollout_name(name, names_job)
+        reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), given)
+        short = options.short_name(name)
+        done = f"job {short} {outcome}" if names_job else f"rollout {short} {outcome} (revision {reply.revision})"
+        present_write(session, reply, done)
+        if verb in ("pause", "abort"):
+            _warn_of_partitions(session, name)
+
+
+def _warn_of_partitions(session: Session, name: str) -> None:
+    with suppress(Refused):  # The write has succeeded, so the command must not fail.
+        report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
+        for note in cut_off_notes(report.domains):
+            session.output.warn(note)
 
 
 _add_action(
     "approve",
     "approved",
-    "Approve a rollout as it is now. Those who have written it cannot do this. With --etag, it fails if the rollout was"
-    " edited after you read it.",
-    rollout_pb2.ROLLOUT_ACTION_APPROVE,
+    "Approve the latest revision. Users who have edited the policy since its last approval cannot do this. With the"
+    " policy's --etag, the command also fails if the strategy has changed since you reviewed it.",
 )
-_add_action(
-    "pause",
-    "paused",
-    "Update no further node. Updates that have begun are completed. It says which cut-off domains go on.",
-    rollout_pb2.ROLLOUT_ACTION_PAUSE,
-)
-_add_action(
-    "resume",
-    "resumed",
-    "Continue a paused rollout. While its failures exceed a limit, it stays paused.",
-    rollout_pb2.ROLLOUT_ACTION_RESUME,
-)
+_add_action("pause", "paused", "Start no further nodes. Updates in progress continue.")
+_add_action("resume", "resumed", "Continue a paused rollout, accepting its failures so far.")
 _add_action(
     "retry",
-    "is tried again",
-    "Try the nodes again that failed, are stuck or were skipped. It continues from the first wave. It does not"
-    " restart a node that has the target already: see `command restart`.",
-    rollout_pb2.ROLLOUT_ACTION_RETRY,
+    "retried",
+    "Start again from the canary, and retry the failed nodes. For a policy, this creates a revision with the same content.",
 )
 _add_action(
     "abort",
     "aborted",
-    "End a rollout for good. Nodes keep what they have; see `rollout undo`.",
-    rollout_pb2.ROLLOUT_ACTION_ABORT,
+    "Stop a rollout, and roll its nodes back to the stable revision. The policy is unchanged, and is shown as degraded"
+    " until you edit, undo or retry it. Aborting a stable revision only pauses it.",
+)
+_add_action(
+    "override",
+    "marked as an emergency",
+    "Let the latest revision ignore maintenance windows, constraints and freezes. Overriding a freeze requires the"
+    " operator role in its domain, unless it allows local emergencies.",
+    options.required_reason_option,
 )
 
 
 @group.command("undo")
-@ROLLOUTS.argument
+@POLICIES.argument
 @option(
-    "--id ID",
-    "Id of the new rollout. Default: the id of the old one with '-undone', and a number if that is in use.",
+    "--to-revision REVISION",
+    "The revision to restore. Default: the previous one that has different content and was not aborted.",
+    "revision",
 )
-@option("--override-constraints REASON", options.ABOUT_OVERRIDE, "spec__override_constraints")
+@option("--skip-waves", "Open all waves at once. The budget and approvals still apply.")
+@options.reason_option
 @yes_option
-@options.write_options
-def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
-    """Give nodes back the releases and values that they had before a rollout, by another rollout.
-
-    This aborts the old one. The new one has the same budget and times, but no waves and no condition.
+@options.change_options
+def undo(session: Session, name: str, **given: Any) -> None:
+    """Restore the content of an earlier revision. Like any edit, this creates a revision and rolls it out.
 
     \b
-    souverixctl rollout undo global/gateway-2
+    souverixctl rollout undo global/sip
+    souverixctl rollout undo global/sip --to-revision 7-3fa9c1d2 --skip-waves
     """
-    _, undone = ROLLOUTS.fetch(session, name)
-    others = session.connection.fetch_all(rollout_pb2.ListRolloutsRequest(domain=undone.domain))
-    request = undo_of(undone, others.rollouts)
-    fill(request, {**given, "rollout_id": id})
-    with suppress(Refused):  # The write itself says best why it is refused.
-        planned = session.connection.call(plan_of(request))
-        show_warnings(session, planned.warnings)
-        if not nodes_in(*planned.waves):
-            session.output.warn("no node is known that has something to undo")
-    confirm(session, nodes_in(*undone.waves), given)
-
+    request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
+    fill(request, given)
+    planned = dry_run(session, request).rollout
+    confirm(session, Subtree(planned.domain).count(session), given)
     reply = session.connection.call(request)
-    present_write(
-        session, reply, f"rollout {scoped_id(reply.rollout)} undoes {options.short_name(name)}"
-    )
+    present_write(session, reply, f"policy {options.short_name(name)} rolled back as revision {reply.revision}")
+    with suppress(Refused):  # The undo may have deleted the policy.
+        if warning := ownership_warning(POLICIES.fetch(session, name)[1]):
+            session.output.warn(warning)

@@ -1,0 +1,66 @@
+"""Jobs, which run a command once on many nodes, in waves. A job is named DOMAIN/ID."""
+
+from __future__ import annotations
+
+from souverix.cli import options
+from souverix.cli.commands.fleet.rollout_views import updated_share
+from souverix.cli.commands.fleet.strategy import strategy_options
+from souverix.cli.output.table import Minor, Wide
+from souverix.cli.output.times import parse_duration
+from souverix.cli.resources import NodeImpact, Resource
+from souverix.cli.results import labels, scoped_id
+from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
+from souverix.client.rollouts import not_updated_in
+from souverix.settings.options import option
+from souverix.v1 import command_pb2, job_pb2
+
+
+def read_action(text: str) -> command_pb2.Action:
+    """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
+    name, _, argument = text.partition(" ")
+    if name == "restart":
+        return command_pb2.Action(restart=command_pb2.Restart(component=argument))
+    if name == "run-script" and argument:
+        return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
+    raise BadInput(
+        f"{text!r} is not a valid action", "write restart, 'restart COMPONENT' or 'run-script NAME'"
+    )
+
+
+JOBS = Resource(
+    message=job_pb2.Job,
+    noun="job",
+    plural="jobs",
+    names="domains/*/jobs/*",
+    example="global/restart-sip",
+    columns={
+        "JOB": scoped_id,
+        "ACTION": "rollout.summary",
+        "STATE": "rollout.state",
+        "DONE": lambda job: updated_share(job.rollout),
+        "OTHERS": lambda job: not_updated_in(job.rollout.waves),
+        Minor("WRITTEN BY"): "update_principal",
+        Minor("AGE"): "create_time",
+        "REASON": "rollout.reason",
+        Wide("LABELS"): labels,
+    },
+    spec_options=(
+        option(
+            "--action ACTION",
+            "What each node does once: restart (the agent), 'restart COMPONENT' or 'run-script NAME'.",
+            type=read_action,
+        ),
+        options.node_filter_options("node_filter"),
+        strategy_options,
+        option("--ttl DURATION", "Time after which no further node starts. Default: 7d.", type=parse_duration),
+        option("--override-constraints REASON", options.ABOUT_OVERRIDE),
+        options.own_labels_option,
+    ),
+    node_impact=NodeImpact(methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter),
+)
+JOBS.add_get("`rollout status --job` shows a job's progress in detail.")
+JOBS.add_describe()
+JOBS.add_create("--action 'restart sip' --wave 10% --max-unavailable 5")
+JOBS.add_delete("No further node starts it.")
+add_wait(JOBS, "rollout.state=COMPLETED")

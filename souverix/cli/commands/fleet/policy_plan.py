@@ -1,0 +1,80 @@
+"""Prints the plan of a policy edit: the nodes that it would update, and what may go wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from souverix.cli import options
+from souverix.cli.output.times import seconds_of
+from souverix.cli.session import Session
+from souverix.client.rollouts import describe_update, vulnerability_lines
+from souverix.formatting import counted, format_duration
+from souverix.v1 import plan_pb2, policy_pb2
+
+#: Maximum number of domains in a printed plan. JSON and YAML contain all of them.
+MAX_DOMAINS = 10
+
+
+def preview_write(session: Session, before: policy_pb2.Policy | None, after: policy_pb2.Policy | None, is_dry_run: bool) -> None:
+    """Prints the plan for a dry run, or else only the warnings about a staged policy. Raises Refused.
+
+    `before` is None for a creation, and `after` for a deletion.
+    """
+    policy = after or before
+    if policy is None or not (is_dry_run or policy.spec.HasField("strategy")):
+        return
+    request = policy_pb2.PreviewPolicyRequest(name=policy.name, spec=after.spec if after else None)
+    preview = session.connection.call(request)
+    if is_dry_run and session.output.is_table:
+        for line in plan_lines(preview):
+            session.output.line(line)
+    else:
+        for warning in (*preview.obstacles, *preview.warnings):
+            session.output.warn(warning)
+
+
+def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
+    """Yields a plan as lines of text."""
+    if preview.HasField("plan"):
+        yield from _rollout_lines(preview.plan)
+    elif preview.changed_node_count:
+        yield f"plan: changes the desired state of {counted(preview.changed_node_count, 'node')} at once"
+    else:
+        yield "plan: changes no node"
+    if preview.examined_node_count < preview.node_count:
+        yield f"warning: the plan covers only {preview.examined_node_count} of {preview.node_count} nodes"
+    for effect in preview.effects:
+        if source := effect.overruled_by:
+            sources = {"node": "a node override", "supply": "the supply policy"}
+            winner = sources.get(source) or f"policy {options.short_name(source)}"
+            yield f"overridden: {effect.field} on {counted(effect.node_count, 'node')}, by {winner}"
+    for change in preview.vulnerability_changes:
+        heading = f"vulnerabilities, {describe_update(change)}"
+        if change.to_version:
+            heading += f" on {counted(change.nodes, 'node')}"
+        if change.HasField("feed_time"):
+            heading += f", by advisories up to {change.feed_time.ToDatetime():%Y-%m-%d}"
+        yield f"{heading}:"
+        yield from (f"  {line}" for line in vulnerability_lines(change))
+    yield from (f"obstacle: {obstacle}" for obstacle in preview.obstacles)
+    yield from (f"warning: {warning}" for warning in preview.warnings)
+
+
+def _rollout_lines(plan: plan_pb2.RolloutPlan) -> Iterator[str]:
+    if not plan.domains:
+        yield "plan: updates no node"
+        return
+    nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
+    yield f"plan: updates {nodes} in about {format_duration(seconds_of(plan.estimated_duration))}"
+    for number, wave in enumerate(plan.waves, 1):
+        name = f" ({wave.name})" if wave.name else ""
+        yield f"  wave {number}{name}: {_describe_nodes(wave)}"
+    if len(plan.domains) > 1:
+        yield from (f"  in {each.name}: {_describe_nodes(each)}" for each in plan.domains[:MAX_DOMAINS])
+    if omitted := plan.domains[MAX_DOMAINS:]:
+        yield f"  and in {counted(len(omitted), 'more domain')}"
+
+
+def _describe_nodes(nodes: plan_pb2.PlannedNodes) -> str:
+    total = counted(nodes.ready + nodes.deferred, "node")
+    return f"{total}, {nodes.deferred} away" if nodes.deferred else total

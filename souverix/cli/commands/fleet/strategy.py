@@ -1,0 +1,102 @@
+"""The options that set the rollout strategy of a policy or a job."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from souverix.cli.output.times import parse_duration
+from souverix.client.errors import BadInput
+from souverix.settings.options import combined, option
+from souverix.v1 import rollout_pb2
+
+#: An optional name, followed by a percentage, a filter or both.
+_WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
+
+#: A threshold at the end of a wave.
+_THRESHOLD = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)")
+
+#: The field of `RolloutWave` for each threshold and unit.
+_THRESHOLDS = {
+    ("max-failed", ""): "max_failed",
+    ("max-failed", "%"): "max_failed_percent",
+    ("min-succeeded", ""): "min_succeeded",
+    ("min-domains", ""): "min_domains",
+}
+
+
+def read_wave(text: str) -> rollout_pb2.RolloutWave:
+    """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; max-failed=2". Raises BadInput."""
+    if threshold := _THRESHOLD.fullmatch(text.strip()):
+        if (field := _THRESHOLDS.get((threshold["name"], threshold["unit"]))) is None:
+            raise BadInput(
+                f"{text.rpartition(';')[2].strip()!r} is not a valid threshold",
+                "write max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
+            )
+        wave = read_wave(threshold["wave"])
+        setattr(wave, field, int(threshold["number"]))
+        return wave
+    match = _WAVE.fullmatch(text.strip())
+    if match is None or not (match["percent"] or match["filter"]):
+        raise BadInput(
+            f"{text!r} is not a valid wave",
+            "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
+        )
+    return rollout_pb2.RolloutWave(
+        name=match["name"] or "", percent=int(match["percent"] or 0), node_filter=match["filter"]
+    )
+
+
+strategy_options = combined(
+    option(
+        "--wave WAVE",
+        "Nodes to update first: a filter, a percentage or both, with an optional name. Repeatable, in order. The"
+        " remaining nodes are the last wave. Thresholds follow semicolons, as in '10%; max-failed=5%': max-failed,"
+        " min-succeeded and min-domains.",
+        "strategy__waves",
+        multiple=True,
+        type=read_wave,
+    ),
+    option(
+        "--max-unavailable N",
+        "Maximum number of nodes that are updating, or down after their update, at the same time. Default: 10.",
+        "strategy__max_unavailable",
+        type=click.IntRange(min=1),
+    ),
+    option(
+        "--soak-time DURATION",
+        "How long a node must stay healthy before it counts as updated. Default: 1m.",
+        "strategy__soak_time",
+        type=parse_duration,
+    ),
+    option(
+        "--on-failure",
+        "What to do when too many nodes fail. Aborting rolls a policy back to its stable revision. Default: pause.",
+        "strategy__on_failure",
+        type=click.Choice(["pause", "abort"]),
+    ),
+    option(
+        "--max-failures N",
+        "Number of failed nodes to tolerate after the canary wave. Default: 0.",
+        "strategy__max_failures",
+        type=click.IntRange(min=0),
+    ),
+    option(
+        "--node-timeout DURATION",
+        "How long an update may take before the node counts as silent. Default: 1h.",
+        "strategy__node_timeout",
+        type=parse_duration,
+    ),
+    option(
+        "--condition FILTER",
+        "Delay a node's update until it matches this filter, such as 'battery >= 50'.",
+        "strategy__condition",
+    ),
+    option(
+        "--needs-approval",
+        "Require another user's approval before the rollout starts.",
+        "strategy__needs_approval",
+        default=None,
+    ),
+)

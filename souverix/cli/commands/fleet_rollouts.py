@@ -1,0 +1,74 @@
+"""What `diff` and `apply` need to know about rollouts: plans, unfinished rollouts, and when a policy can be pruned."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from souverix.cli.commands.declarations import Declaration
+from souverix.cli.commands.fleet.policies import POLICIES
+from souverix.cli.commands.fleet_changes import Change, list_declared
+from souverix.cli.session import Session
+from souverix.client import StatusCode
+from souverix.client.errors import BadInput, Refused
+from souverix.client.rollouts import prune_blockers
+from souverix.v1 import policy_pb2, rollout_pb2
+
+
+def preview_of(session: Session, change: Change) -> policy_pb2.PreviewPolicyResponse | None:
+    """Returns the plan of a policy change, or None for other changes.
+
+    Raises BadInput if the policy is invalid, and Refused if the controller cannot plan it.
+    """
+    if change.kind is not POLICIES:
+        return None
+    request = policy_pb2.PreviewPolicyRequest(name=change.name, spec=change.after and change.after.spec)
+    try:
+        return session.connection.call(request)
+    except Refused as error:
+        if error.code is not StatusCode.INVALID_ARGUMENT:
+            raise
+        raise BadInput(f"{change.subject} is invalid: {error.message}", "correct its file; nothing was changed") from error
+
+
+def blockers_of(session: Session, change: Change, pending: Collection[Change]) -> list[str]:
+    """Returns the policies that must complete before `change` may delete a policy. Raises Refused.
+
+    `pending` are the changes of the same `apply` that have not taken effect, including those that failed.
+    """
+    if change.kind is not POLICIES or change.after is not None:
+        return []
+    domain, components = change.before.domain, _components_in_use(session, change.before)
+    edits = {each.name: each.after for each in pending if each.name.startswith(f"domains/{domain}/policies/")}
+    stored = {each.name: each for each in list_declared(session, POLICIES, domain=domain)}
+    others = (
+        (name, set(policy.spec.components), name not in edits and _rollout_of(session, name).complete)
+        for name, policy in (stored | edits).items()
+        if policy is not None
+    )
+    return prune_blockers(components, others)
+
+
+def unfinished_rollouts(session: Session, declared: Sequence[Declaration], changes: Sequence[Change]) -> list[rollout_pb2.Rollout]:
+    """Returns the rollouts of unchanged policies that some nodes do not run yet. Raises Refused."""
+    names = {each.resource.name for each in declared if each.kind is POLICIES}
+    unchanged = sorted(names - {change.name for change in changes})
+    return [
+        rollout
+        for rollout in (_rollout_of(session, name) for name in unchanged)
+        if not rollout.complete or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
+    ]
+
+
+def _components_in_use(session: Session, policy: policy_pb2.Policy) -> set[str]:
+    """Returns the components of a policy's latest and stable revisions."""
+    components = set(policy.spec.components)
+    if policy.stable_revision != policy.latest_revision:
+        request = policy_pb2.ListPolicyRevisionsRequest(name=policy.name)
+        for revision in session.connection.fetch_all(request).revisions:
+            if revision.id == policy.stable_revision:
+                components.update(revision.spec.components)
+    return components
+
+
+def _rollout_of(session: Session, name: str) -> rollout_pb2.Rollout:
+    return session.connection.call(rollout_pb2.GetRolloutRequest(name=name)).rollout
