@@ -56,7 +56,7 @@ def options(
         # `options.filter_option` has -l for requests with a filter.
         decorators += [] if "filter" in fields else [selector_option()]
     elif not of_nodes:
-        labeled = "nodes, domains, policies, rollouts, relationships, artifacts and role bindings"
+        labeled = "nodes, domains, policies, jobs, relationships, artifacts and role bindings"
         reason = "it shows no labels"
         decorators.append(
             _refused("-l --selector SELECTOR", reason, f"-l is for the lists of {labeled}")

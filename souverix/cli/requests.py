@@ -91,6 +91,8 @@ def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
     """Returns --unset, which removes what one of the other options has given. Verbs get the paths of the fields."""
     parameters = combined(*spec_options)(click.Command(None)).params
     paths = {p.opts[-1][2:]: found[0] for p in parameters if (found := field_of(spec, p))}
+    if hasattr(spec, "strategy"):
+        paths["strategy"] = "strategy"
     return option(
         "--unset OPTION",
         f"Remove the value of an option, such as {next(iter(paths), 'tag')}. Repeatable.",

@@ -117,7 +117,9 @@ class Resource:
     def field(self) -> str:
         """The field of requests, replies and files that holds the resource, such as "binding"."""
         messages = self.message.DESCRIPTOR.file.message_types_by_name
-        holder = self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
+        holder = (
+            self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
+        )
         return self._field(GetMessageClass(holder)())
 
     @property

@@ -26,7 +26,9 @@ def is_job(rollout: rollout_pb2.Rollout) -> bool:
 def is_at_rest(rollout: rollout_pb2.Rollout) -> bool:
     """Returns whether a rollout has finished, is paused, or has rolled back all available nodes."""
     if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not is_job(rollout):
-        return bool(rollout.waves) and not any(each.ready or each.updating or each.soaking for each in rollout.waves)
+        return bool(rollout.waves) and not any(
+            each.ready or each.updating or each.soaking for each in rollout.waves
+        )
     return rollout.state in (
         rollout_pb2.ROLLOUT_STATE_COMPLETED,
         rollout_pb2.ROLLOUT_STATE_PAUSED,
@@ -41,7 +43,9 @@ def prune_blockers(components: Set[str], others: Iterable[tuple[str, Set[str], b
     `others` has the name, the components and the completeness of each policy that remains in the same domain. Without
     this wait, a node could leave a renamed policy before it has joined the new one.
     """
-    return sorted(name for name, declared, is_complete in others if declared & components and not is_complete)
+    return sorted(
+        name for name, declared, is_complete in others if declared & components and not is_complete
+    )
 
 
 def updated_in(*waves: rollout_pb2.RolloutWaveCounts) -> int:

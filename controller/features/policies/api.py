@@ -4,22 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
-from controller.features.policies.effects import effects_of, groups_in
-from controller.features.policies.preview import as_written, preview
+from controller.features.policies.effects import Effects, groups_in
+from controller.features.policies.plan import filter_warnings, plan_rollout
+from controller.features.policies.preview import preview
+from controller.features.policies.vulnerabilities import compared, limits_below, refusals
 from controller.fleet.layers.modes import with_mode
 from controller.fleet.resource import POLICY
+from controller.fleet.revisions.approvals import approval_domains
+from controller.fleet.revisions.history import history_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.effective import PolicyAt, policies_of, policies_of_node
 from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import freshness_of, required_node
-from controller.rpc.facts.rank_checks import renewed_path
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
@@ -70,18 +76,19 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     async def preview_policy(
         self, request: policy_pb2.PreviewPolicyRequest, caller: Caller
     ) -> policy_pb2.PreviewPolicyResponse:
-        """Says what a write of a policy would change. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
-        state, nodes, written = self._state, self._replica.nodes, None
+        """Plans a policy edit or deletion. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
+        state, nodes = self._state, self._replica.nodes
         domain, subject = self.kind.named(request.name)
-        check_domain(state, domain)
         check_enums(request)
+        self._validate(request.spec)
+        check_domain(state, domain)
         await nodes.caught_up()
         freshness, subtree = freshness_of(self._replica), state.authority.subtree_of(domain)
-        if request.HasField("spec"):
-            self._validate(request.spec)
-            policy = PolicyAt(domain, subject.partition("/")[2], request.spec)
-            renewed = [renewed_path(each) for each in request.renewed_fields]
-            written = as_written(state, policy, freshness.now_ms, renewed)
+        history = history_of(state, domain, subject.partition("/")[2])
+        stored = history.spec or policy_pb2.PolicySpec()
+        written = (
+            PolicyAt(domain, history.policy, request.spec) if request.HasField("spec") else None
+        )
 
         def check_uncovered(policy: PolicyAt) -> None:
             if policy.spec.tags:
@@ -90,9 +97,34 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 )
 
         outdated = nodes.outdated()
-        groups, node_count = await groups_in(nodes.columns, set(subtree), outdated or ())
-        reply = await effects_of(state, request.name, written, groups, check_uncovered)
-        reply.node_count = node_count
+        rows = np.flatnonzero(nodes.columns.in_domains(set(subtree)))
+        effects = Effects(
+            state, request.name, written, self._replica.authorizer.sees(caller), check_uncovered
+        )
+        await effects.examine(nodes.columns, await groups_in(nodes.columns, rows, outdated or ()))
+        reply = effects.response()
+        reply.node_count = len(rows)
+
+        spec = written.spec if written else stored  # A deletion rolls out under the last strategy.
+        if spec.HasField("strategy"):
+            snapshot = snapshot_of(self._replica, freshness, subtree)
+            plan, obstacles = plan_rollout(
+                state, snapshot, request.name, spec.strategy, effects.updated
+            )
+            reply.plan.CopyFrom(plan)
+            reply.obstacles.extend(obstacles)
+            reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
+        reply.obstacles.extend(
+            f"domain {each} requires another user's approval"
+            for each in approval_domains(state, domain)
+        )
+        if (review := self._replica.release_review) is not None:
+            if refused := await refusals(review, AdmissionPolicy(state, 0), domain, stored, spec):
+                reply.obstacles.extend(refused)
+            else:
+                reply.warnings.extend(await limits_below(review, domain, effects.releases))
+            reply.vulnerability_changes.extend(await compared(review, effects.releases))
+
         reply.warnings.extend(freshness.why_unknown(subtree))
         if outdated is None or outdated:
             reply.warnings.append("this controller is still reading some nodes")
@@ -117,9 +149,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
                 assumed.append(PolicyAt(owner, subject.partition("/")[2], policy.spec))
-        effective, reply = preview(
-            state, domain, request, assumed, self._replica.steady_clock.now_ms()
-        )
+        effective, reply = preview(state, domain, request, assumed)
         if assumed or request.HasField("spec") or request.HasField("desired_state"):
             # A change can uncover values. An operator could do that by a write, too.
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)

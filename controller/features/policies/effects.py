@@ -1,56 +1,53 @@
-"""Which values of which nodes a write of a policy would change (decision 165). Nothing is written.
+"""Computes which values of which nodes a policy edit would change (decision 165). Nothing is written.
 
-It compares effective desired states. One node stands for all that have the same inputs.
+Nodes with the same inputs form a group, and only one node of each group is read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import cache
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from controller.features.policies.preview import with_policy
+from controller.features.policies.risks import NodeUpdate
+from controller.features.policies.vulnerabilities import release_changes
+from controller.features.rollouts.waves import Rows
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.audit.changes import changes_between, cut
-from controller.fleet.layers.sources import deciding
+from controller.fleet.rollout.release_review import ReleaseChange
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.configuration_drift import spell_path
-from controller.fleet.twin.effective import (
-    EffectiveState,
-    PolicyAt,
-    effective_state,
-    policies_along,
-)
+from controller.fleet.twin.effective import EffectiveState, PolicyAt, policies_at
 from controller.fleet.twin.node import find_node
+from controller.fleet.twin.sources import deciding
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import UNSHARED
-from federation.state.scan import Scan
 from federation.state.state import State
+from souverix.formatting import counted
 from souverix.v1 import policy_pb2
 
-#: Most nodes that are read. Each takes up to a millisecond, and other calls are answered in between.
+#: Maximum number of nodes to read. Each takes about a millisecond, and other calls are served in between.
 MAX_SAMPLES: Final = 4000
 
-#: Longest time for reading them. A busy controller must answer too, before the client gives up.
+#: Time limit for reading them, so that a busy controller answers before the client gives up.
 MAX_READING_S: Final = 4.0
 
-#: Most different effects that are counted. Each node can have values of its own.
+#: Maximum number of distinct effects to count. Every node can have its own values.
 MAX_COUNTED: Final = 20_000
 
-#: Most effects in a reply, and most nodes that each names. People do not read more.
+#: Limits of a reply: effects, node IDs per effect, and warnings about nodes.
 MAX_EFFECTS: Final = 100
 MAX_NAMED: Final = 20
+MAX_WARNINGS: Final = 20
 
-
-class Group(NamedTuple):
-    """Nodes with the same effective desired state, whatever the policies are."""
-
-    size: int
-    #: The ids of the first ones.
-    nodes: list[str]
+#: An odd multiplier with well-mixed bits, for hashing columns.
+_MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
 class _Effect(NamedTuple):
@@ -60,100 +57,143 @@ class _Effect(NamedTuple):
     overruled_by: str = ""
 
 
-async def groups_in(
-    columns: NodeColumns, domains: set[str], outdated: Collection[str]
-) -> tuple[list[Group], int]:
-    """Returns the largest groups in some domains, and the number of all nodes there.
-
-    `outdated` are the subjects whose rows cannot be trusted.
-    """
-    is_alone = columns.column("inputs") == UNSHARED
+async def groups_in(columns: NodeColumns, rows: Rows, outdated: Collection[str]) -> list[Rows]:
+    """Returns the largest groups of equal nodes among `rows`. `outdated` are the subjects whose rows are stale."""
+    inputs = columns.column("inputs")
+    is_alone = inputs == UNSHARED
     is_alone[columns.ids.rows_of([each.partition("/")[2] for each in outdated])] = True
-    rows = np.flatnonzero(columns.in_domains(domains))
-    keys = [columns.column(name, rows) for name in ("domain", "tags", "main_component")]
-    keys += [*columns.column("inputs", rows).view(np.int64).reshape(-1, 2).T]
-    keys.append(np.where(is_alone[rows], rows, -1))
-    ids = columns.ids.column(rows)
+    hashes = inputs.view(np.uint64)[::2] * _MIXER
+    for name in ("domain", "tags", "release", "installed"):
+        hashes += columns.column(name).astype(np.uint64)
+        hashes *= _MIXER
+    hashes[is_alone] = np.flatnonzero(is_alone)
 
-    def largest() -> list[Group]:
-        table = np.stack(keys)
-        order = np.lexsort(table)
-        starts = np.flatnonzero(np.diff(table[:, order], prepend=-2).any(axis=0))
-        sizes = np.diff(starts, append=len(order))
-        return [
-            Group(size, [each.decode() for each in ids[order[start:][: min(size, MAX_NAMED)]]])
-            for start, size in np.c_[starts, sizes][np.argsort(-sizes)[:MAX_SAMPLES]].tolist()
-        ]
+    def largest() -> list[Rows]:
+        ordered = rows[np.argsort(hashes[rows])]
+        keys = hashes[ordered]
+        starts = np.flatnonzero(np.r_[True, keys[1:] != keys[:-1]])
+        sizes = np.diff(starts, append=len(rows))
+        chosen = np.c_[starts, sizes][np.argsort(-sizes)[:MAX_SAMPLES]]
+        return [np.sort(ordered[start : start + size]) for start, size in chosen.tolist() if size]
 
-    return await asyncio.to_thread(largest), len(rows)
+    return await asyncio.to_thread(largest)
 
 
-async def effects_of(
-    state: State,
-    name: str,
-    written: PolicyAt | None,
-    groups: Sequence[Group],
-    check_uncovered: Callable[[PolicyAt], None],
-) -> policy_pb2.PreviewPolicyResponse:
-    """Returns what follows if the policy `name` becomes `written`; None deletes it.
+class Effects:
+    """The effects of replacing the policy `name` with `written`, or of deleting it if `written` is None.
 
-    `check_uncovered` gets each policy that a node would newly show, and raises an error if the caller may not see it.
+    `sees` returns whether the caller may read a domain. `check_uncovered` receives each policy that would start to
+    apply to a node, and raises an error if the caller may not read it.
     """
 
-    @cache
-    def policies_in(domain: str) -> tuple[list[PolicyAt], list[PolicyAt]]:
-        along = policies_along(state, domain)
-        others = [each for each in along if each.name != name]
-        return along, with_policy(state, others, written) if written else others
-
-    reply, supply_policy = policy_pb2.PreviewPolicyResponse(), AdmissionPolicy(state, 0)
-    found: dict[_Effect, Group] = {}
-    deadline_s = time.monotonic() + MAX_READING_S
-    for size, nodes in groups:
-        await asyncio.sleep(0)
-        facts, subject = Scan(state), f"nodes/{nodes[0]}"
-        node = find_node(facts, subject)
-        if node is None or not state.authority.is_within(node.home.domain, name.split("/")[1]):
-            continue
-        old, new = (
-            effective_state(facts, node.home.domain, subject, along, supply_policy)
-            for along in policies_in(node.home.domain)
+    def __init__(
+        self,
+        state: State,
+        name: str,
+        written: PolicyAt | None,
+        sees: Callable[[str], bool],
+        check_uncovered: Callable[[PolicyAt], None],
+    ) -> None:
+        self._state, self._name, self._written = state, name, written
+        self._sees, self._check_uncovered = sees, check_uncovered
+        self._assignments = cache(
+            partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
         )
-        for policy in (each for each in new.policies if each not in old.policies):
-            check_uncovered(policy)
-        changes = list(_changes(old, new))
-        reply.examined_node_count += size
-        reply.changed_node_count += size if changes else 0
-        for effect in {*changes, *_overruled(name, new)}:
-            total, named = found.get(effect, (0, []))
-            found[effect] = Group(total + size, sorted(named + nodes)[:MAX_NAMED])
-        if len(found) > MAX_COUNTED or time.monotonic() >= deadline_s:
-            break
-    ordered = sorted(found, key=lambda each: (bool(each.overruled_by), -found[each].size, each))
-    for each in ordered[:MAX_EFFECTS]:
-        reply.effects.add(**each._asdict(), node_count=found[each].size, nodes=found[each].nodes)
-    reply.effect_count = len(found)
-    return reply
+        self._examined_count = self._changed_count = 0
+        self._effects: Counter[_Effect] = Counter()
+        self._warnings: Counter[str] = Counter()
+        self._examples: dict[_Effect | str, list[str]] = {}
+        #: The groups of nodes that would be updated, by domain.
+        self.updated: dict[str, list[Rows]] = {}
+        #: The number of nodes for each change of release.
+        self.releases: Counter[ReleaseChange] = Counter()
 
+    async def examine(self, columns: NodeColumns, groups: Collection[Rows]) -> None:
+        """Reads one node of each group, until a limit is reached."""
+        owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
+        for rows in groups:
+            await asyncio.sleep(0)
+            ids = [each.decode() for each in columns.ids.column(rows[:MAX_NAMED])]
+            node = find_node(self._state, subject := f"nodes/{ids[0]}")
+            if node is not None and self._state.authority.is_within(node.home.domain, owner):
+                self._add(self._assignments(node.home.domain).of(subject), rows, ids)
+            if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
+                break
 
-def _changes(old: EffectiveState, new: EffectiveState) -> Iterator[_Effect]:
-    for path, before, after in changes_between("", old.desired, new.desired):
-        if path not in (".config_hash", ".config_name"):
-            yield _Effect(path.removeprefix("."), before, after)
+    def response(self) -> policy_pb2.PreviewPolicyResponse:
+        """Returns the effects and warnings that `examine` has found."""
+        effects = self._effects
+        reply = policy_pb2.PreviewPolicyResponse(
+            examined_node_count=self._examined_count,
+            changed_node_count=self._changed_count,
+            effect_count=len(effects),
+        )
+        ordered = sorted(effects, key=lambda each: (bool(each.overruled_by), -effects[each], each))
+        for each in ordered[:MAX_EFFECTS]:
+            reply.effects.add(
+                **each._asdict(), node_count=effects[each], nodes=self._examples[each]
+            )
+        for warning, count in self._warnings.most_common(MAX_WARNINGS):
+            nodes = f"{count} nodes, such as" if count > 1 else "node"
+            reply.warnings.append(f"{nodes} {self._examples[warning][0]}: {warning}")
+        if (omitted := len(self._warnings) - MAX_WARNINGS) > 0:
+            reply.warnings.append(f"{counted(omitted, 'more warning')} omitted")
+        return reply
+
+    def _add(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
+        old, new = node.desired, self._merge(node, pinned=())
+        for policy in new.policies:
+            if policy not in old.policies:
+                self._check_uncovered(policy)
+        changes = [
+            _Effect(path.removeprefix("."), before, after)
+            for path, before, after in changes_between("", old.desired, new.desired)
+        ]
+        behind = node.behind()
+        update = NodeUpdate(node, self._merge(node, pinned=behind) if behind else new, self._sees)
+        effects = dict.fromkeys((*changes, *_overruled(self._name, new)), len(rows))
+        warnings = dict.fromkeys(update.warnings(), len(rows))
+
+        self._examined_count += len(rows)
+        self._changed_count += len(rows) if changes else 0
+        self._effects.update(effects)
+        self._warnings.update(warnings)
+        for key in (*effects, *warnings):
+            self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_NAMED]
+        if update.components:
+            self.updated.setdefault(node.domain, []).append(rows)
+            self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
+
+    def _merge(self, node: AssignedNode, pinned: Collection[str]) -> EffectiveState:
+        """Merges the edit with the node's revisions of the `pinned` policies, and the current ones of the others."""
+        assignments = node.assignments
+        policies = policies_at(
+            (
+                history,
+                assignments.revision(name, node.pinned(name))
+                if name in pinned
+                else history.current,
+            )
+            for name, history in assignments.histories.items()
+            if name != self._name
+        )
+        if self._written:
+            policies = with_policy(self._state, policies, self._written)
+        return node.declaration.merge(node.declaration.select(policies), assignments.supply_policy)
 
 
 def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
-    """Yields the values of a policy about which something else decides."""
+    """Yields the values of a policy that another source overrides."""
     for source, field in effective.held_back:
         if source == name:
             yield _Effect(str(field), overruled_by="supply")
-    for field, steps in effective.steps.items():
-        own = next((each for each in steps if each.source == name), None)
-        if own is None or own is steps[-1]:
+    for field, contributions in effective.contributions.items():
+        own = next((each for each in contributions if each.source == name), None)
+        if own is None or own is contributions[-1]:
             continue
-        winners = deciding(steps)
+        winners = deciding(contributions)
         for keys in deciding([own]):
-            winner = winners.get(keys) or next(iter(deciding(steps, keys).values()), own)
+            winner = winners.get(keys) or next(iter(deciding(contributions, keys).values()), own)
             if winner.source != name:
                 path = f"{field}.{spell_path(keys)}" if keys else str(field)
                 is_own = winner.source.startswith("nodes/")

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import parts_of
 from controller.fleet.twin.effective import Level, policies_along, versions_in
-from souverix.v1 import artifact_pb2, command_pb2, node_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2, rollout_pb2
 
 #: Pairs of a component and a version. The component is empty if it is not known.
 Versions = set[tuple[str, str]]
@@ -50,7 +50,7 @@ class ReleaseReview(Protocol):
     async def why_refused(self, release: ReviewedRelease) -> str:
         """Returns why a release is above the severity limit of its domain, for people; empty if not known to be."""
 
-    async def compare(self, change: ReleaseChange) -> rollout_pb2.VulnerabilityChange:
+    async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
         """Returns what an update fixes and brings, without the number of nodes."""
 
 

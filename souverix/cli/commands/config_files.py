@@ -94,7 +94,7 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
 def _add_changes(session: Session, request: policy_pb2.PreviewNodeRequest, path: Path) -> None:
     for change in plan(session, *read_declarations(path), prune=False, take_over=True):
         after = change.after
-        if change.kind.field == "policy":
+        if change.kind.noun == "policy":
             request.policies.add(name=after.name, spec=after.spec)
         elif after.name == request.name:
             request.spec.CopyFrom(after.spec)

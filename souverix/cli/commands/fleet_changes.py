@@ -11,9 +11,16 @@ from typing import Any
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
-from souverix.cli.commands.declarations import KINDS, POLICY_KINDS, SINGLETONS, Declaration, declared_fields, owner_of
-from souverix.cli.commands.fleet.policies import OWNER_LABEL
+from souverix.cli.commands.declarations import (
+    KINDS,
+    POLICY_KINDS,
+    SINGLETONS,
+    Declaration,
+    declared_fields,
+    owner_of,
+)
 from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.commands.fleet.policies import OWNER_LABEL
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.listing import items_of
 from souverix.cli.requests import fill

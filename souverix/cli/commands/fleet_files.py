@@ -16,8 +16,8 @@ import click
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, Declaration, file_of, read_declarations
 from souverix.cli.commands.fleet.policy_plan import plan_lines
-from souverix.cli.commands.fleet_rollouts import blockers_of, preview_of, unfinished_rollouts
 from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
+from souverix.cli.commands.fleet_rollouts import blockers_of, preview_of, unfinished_rollouts
 from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
@@ -191,7 +191,9 @@ def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[C
                 f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
             )
         fields, lines = _consequences(session, change, changes)
-        documents.append({"action": change.action, "resource": change.subject, "fields": change.values} | fields)
+        documents.append(
+            {"action": change.action, "resource": change.subject, "fields": change.values} | fields
+        )
         if output.is_table:
             sign, colour = ACTIONS[change.action]
             output.line(styled(f"{sign} {change.subject}", colour))
@@ -206,12 +208,18 @@ def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[C
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
     else:
-        output.note("nothing to apply; see `rollout status`" if rollouts else "the fleet is as the files say")
+        output.note(
+            "nothing to apply; see `rollout status`"
+            if rollouts
+            else "the fleet is as the files say"
+        )
     if len(changes) > 1 and any("preview" in each for each in documents):
         output.note("each plan ignores the other changes")
 
 
-def _consequences(session: Session, change: Change, changes: Sequence[Change]) -> tuple[dict[str, Any], list[str]]:
+def _consequences(
+    session: Session, change: Change, changes: Sequence[Change]
+) -> tuple[dict[str, Any], list[str]]:
     """Returns what blocks a change, or else its plan, both as JSON fields and as lines of text."""
     if change.obstacle:
         return {"obstacle": change.obstacle.message}, [f"not possible: {change.obstacle.message}"]
@@ -219,7 +227,9 @@ def _consequences(session: Session, change: Change, changes: Sequence[Change]) -
         return {"waitingFor": blockers}, [_waiting_to_prune(blockers)]
     try:
         preview = preview_of(session, change)
-    except Refused as error:  # For example, the user is only a viewer, or the domain does not exist yet.
+    except (
+        Refused
+    ) as error:  # For example, the user is only a viewer, or the domain does not exist yet.
         return {"previewError": error.message}, [f"plan: unknown ({error.message})"]
     return ({"preview": as_document(preview)}, list(plan_lines(preview))) if preview else ({}, [])
 
@@ -239,7 +249,9 @@ def _describe(rollout: rollout_pb2.Rollout) -> str:
     state = enum_field_name(rollout, "state") if rollout.state else "starting"
     prefix = "degraded, " if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED else ""
     details = rollout.reason or not_updated_in(rollout.waves)
-    return f"{prefix}rollout of revision {rollout.revision} is {state}" + (details and f": {details}")
+    return f"{prefix}rollout of revision {rollout.revision} is {state}" + (
+        details and f": {details}"
+    )
 
 
 def _text(sides: Mapping[str, Any], side: str) -> str:

@@ -21,13 +21,17 @@ def preview_of(session: Session, change: Change) -> policy_pb2.PreviewPolicyResp
     """
     if change.kind is not POLICIES:
         return None
-    request = policy_pb2.PreviewPolicyRequest(name=change.name, spec=change.after and change.after.spec)
+    request = policy_pb2.PreviewPolicyRequest(
+        name=change.name, spec=change.after and change.after.spec
+    )
     try:
         return session.connection.call(request)
     except Refused as error:
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
-        raise BadInput(f"{change.subject} is invalid: {error.message}", "correct its file; nothing was changed") from error
+        raise BadInput(
+            f"{change.subject} is invalid: {error.message}", "correct its file; nothing was changed"
+        ) from error
 
 
 def blockers_of(session: Session, change: Change, pending: Collection[Change]) -> list[str]:
@@ -38,24 +42,35 @@ def blockers_of(session: Session, change: Change, pending: Collection[Change]) -
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _components_in_use(session, change.before)
-    edits = {each.name: each.after for each in pending if each.name.startswith(f"domains/{domain}/policies/")}
+    edits = {
+        each.name: each.after
+        for each in pending
+        if each.name.startswith(f"domains/{domain}/policies/")
+    }
     stored = {each.name: each for each in list_declared(session, POLICIES, domain=domain)}
     others = (
-        (name, set(policy.spec.components), name not in edits and _rollout_of(session, name).complete)
+        (
+            name,
+            set(policy.spec.components),
+            name not in edits and _rollout_of(session, name).complete,
+        )
         for name, policy in (stored | edits).items()
         if policy is not None
     )
     return prune_blockers(components, others)
 
 
-def unfinished_rollouts(session: Session, declared: Sequence[Declaration], changes: Sequence[Change]) -> list[rollout_pb2.Rollout]:
+def unfinished_rollouts(
+    session: Session, declared: Sequence[Declaration], changes: Sequence[Change]
+) -> list[rollout_pb2.Rollout]:
     """Returns the rollouts of unchanged policies that some nodes do not run yet. Raises Refused."""
     names = {each.resource.name for each in declared if each.kind is POLICIES}
     unchanged = sorted(names - {change.name for change in changes})
     return [
         rollout
         for rollout in (_rollout_of(session, name) for name in unchanged)
-        if not rollout.complete or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
+        if not rollout.complete
+        or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
     ]
 
 

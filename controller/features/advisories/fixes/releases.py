@@ -24,7 +24,7 @@ from controller.fleet.rollout.release_review import ReleaseChange, ReviewedRelea
 from controller.sync.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
-from souverix.v1 import artifact_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, plan_pb2
 
 #: Most vulnerabilities that a list or a refusal names, and most reasons in a plan. People do not read more.
 MAX_NAMED: Final = 10
@@ -151,14 +151,14 @@ class Reviewer:
             )
         return findings
 
-    async def compare(self, change: ReleaseChange) -> rollout_pb2.VulnerabilityChange:
+    async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
         """See `ReleaseReview.compare`."""
         if await self._matches.revision() is None:  # Without names, a plan says this only once.
-            return rollout_pb2.VulnerabilityChange(
+            return plan_pb2.VulnerabilityChange(
                 unknown=["this controller has no feed of advisories"]
             )
         component, before, after, *_ = change
-        result = rollout_pb2.VulnerabilityChange(
+        result = plan_pb2.VulnerabilityChange(
             component=component, from_version=before, to_version=after
         )
         old, new = [await self.findings(e) if e else None for e in (change.old, change.new)]
@@ -202,7 +202,7 @@ def listed(names: Iterable[str], limit: int = MAX_NAMED) -> str:
     return ", ".join(distinct[:limit]) + more
 
 
-def _fill(sample: rollout_pb2.VulnerabilitySample, vulnerabilities: Sequence[Matched]) -> None:
+def _fill(sample: plan_pb2.VulnerabilitySample, vulnerabilities: Sequence[Matched]) -> None:
     if vulnerabilities:
         sample.count = len(vulnerabilities)
     for each in vulnerabilities[:MAX_NAMED]:

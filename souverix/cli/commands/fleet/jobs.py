@@ -53,11 +53,17 @@ JOBS = Resource(
         ),
         options.node_filter_options("node_filter"),
         strategy_options,
-        option("--ttl DURATION", "Time after which no further node starts. Default: 7d.", type=parse_duration),
+        option(
+            "--ttl DURATION",
+            "Time after which no further node starts. Default: 7d.",
+            type=parse_duration,
+        ),
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
         options.own_labels_option,
     ),
-    node_impact=NodeImpact(methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter),
+    node_impact=NodeImpact(
+        methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter
+    ),
 )
 JOBS.add_get("`rollout status --job` shows a job's progress in detail.")
 JOBS.add_describe()

@@ -7,9 +7,9 @@ import json
 import click
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.component_options import declaration_options
 from souverix.cli.commands.fleet.policy_plan import preview_write
 from souverix.cli.commands.fleet.strategy import strategy_options
+from souverix.cli.component_options import declaration_options
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import NodeImpact, Resource
@@ -27,7 +27,10 @@ OWNER_LABEL = "souverix/owner"
 def ownership_warning(policy: policy_pb2.Policy) -> str:
     """Returns a warning about a manual change if files own the policy, or else an empty string."""
     owner = policy.spec.labels.get(OWNER_LABEL, "")
-    return owner and f"the files of {owner} own this policy: update them too, or the next `apply` reverts this change"
+    return (
+        owner
+        and f"the files of {owner} own this policy: update them too, or the next `apply` reverts this change"
+    )
 
 
 def _revision(policy: policy_pb2.Policy) -> str:
@@ -105,9 +108,11 @@ POLICIES = Resource(
 POLICIES.add_get()
 POLICIES.add_describe()
 POLICIES.add_create("--version sip=2.1.0 --config sip:stir.mode=enforce")
-POLICIES.add_set("--version sip=2.1.1 --wave 10%",
-"\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones reach the"
-" nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.")
+POLICIES.add_set(
+    "--version sip=2.1.1 --wave 10%",
+    "\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones reach the"
+    " nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.",
+)
 POLICIES.add_delete("Policies of the domains above and below still apply.")
 add_edit(POLICIES)
 add_label(POLICIES)

@@ -15,7 +15,12 @@ from souverix.v1 import plan_pb2, policy_pb2
 MAX_DOMAINS = 10
 
 
-def preview_write(session: Session, before: policy_pb2.Policy | None, after: policy_pb2.Policy | None, is_dry_run: bool) -> None:
+def preview_write(
+    session: Session,
+    before: policy_pb2.Policy | None,
+    after: policy_pb2.Policy | None,
+    is_dry_run: bool,
+) -> None:
     """Prints the plan for a dry run, or else only the warnings about a staged policy. Raises Refused.
 
     `before` is None for a creation, and `after` for a deletion.
@@ -70,7 +75,9 @@ def _rollout_lines(plan: plan_pb2.RolloutPlan) -> Iterator[str]:
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {number}{name}: {_describe_nodes(wave)}"
     if len(plan.domains) > 1:
-        yield from (f"  in {each.name}: {_describe_nodes(each)}" for each in plan.domains[:MAX_DOMAINS])
+        yield from (
+            f"  in {each.name}: {_describe_nodes(each)}" for each in plan.domains[:MAX_DOMAINS]
+        )
     if omitted := plan.domains[MAX_DOMAINS:]:
         yield f"  and in {counted(len(omitted), 'more domain')}"
 

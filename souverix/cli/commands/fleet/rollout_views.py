@@ -48,10 +48,14 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     subject = rollout.summary
     if not is_job(rollout):
         subject = f"revision {rollout.revision}" + (f" ({subject})" if subject else "")
-    output.line(scoped_id(rollout), subject, word(rollout, "state"), *filter(None, [rollout.reason]))
+    output.line(
+        scoped_id(rollout), subject, word(rollout, "state"), *filter(None, [rollout.reason])
+    )
     if rollout.awaits_approval:
         which = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
-        output.note(f"another user must approve it: souverixctl rollout approve {scoped_id(rollout)} {which}")
+        output.note(
+            f"another user must approve it: souverixctl rollout approve {scoped_id(rollout)} {which}"
+        )
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
     if not nodes_in(*rollout.waves):
@@ -105,7 +109,9 @@ def updated_share(rollout: rollout_pb2.Rollout) -> str:
     return f"{updated_in(*rollout.waves)}/{nodes}" if nodes else ""
 
 
-def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int) -> None:
+def _show_domains(
+    session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int
+) -> None:
     busiest = sorted(domains, key=lambda each: each.returned - each.granted)
     shown = {each.domain for each in busiest[:limit]}
     rows, depths = [], dict[str, int]()

@@ -87,7 +87,12 @@ def _rollout_name(name: str, names_job: bool) -> str:
 @POLICIES.argument
 @_job_option
 @option("-w --watch", "Show every change until the rollout completes, pauses or has rolled back.")
-@option("--limit N", "Maximum number of nodes and of domains to show.", type=click.IntRange(1, 1000), default=20)
+@option(
+    "--limit N",
+    "Maximum number of nodes and of domains to show.",
+    type=click.IntRange(1, 1000),
+    default=20,
+)
 def status(session: Session, name: str, names_job: bool, watch: bool, limit: int) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
@@ -148,7 +153,9 @@ def history(session: Session, name: str, revision: str | None) -> None:
     present_details(session, by_id[revision], by_id[revision])
 
 
-def _add_action(verb: str, outcome: str, about: str, reason: Decorator = options.reason_option) -> None:
+def _add_action(
+    verb: str, outcome: str, about: str, reason: Decorator = options.reason_option
+) -> None:
     action = f"ROLLOUT_ACTION_{verb.upper()}"
     example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
 
@@ -162,7 +169,11 @@ def _add_action(verb: str, outcome: str, about: str, reason: Decorator = options
         name = _rollout_name(name, names_job)
         reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), given)
         short = options.short_name(name)
-        done = f"job {short} {outcome}" if names_job else f"rollout {short} {outcome} (revision {reply.revision})"
+        done = (
+            f"job {short} {outcome}"
+            if names_job
+            else f"rollout {short} {outcome} (revision {reply.revision})"
+        )
         present_write(session, reply, done)
         if verb in ("pause", "abort"):
             _warn_of_partitions(session, name)
@@ -226,7 +237,11 @@ def undo(session: Session, name: str, **given: Any) -> None:
     planned = dry_run(session, request).rollout
     confirm(session, Subtree(planned.domain).count(session), given)
     reply = session.connection.call(request)
-    present_write(session, reply, f"policy {options.short_name(name)} rolled back as revision {reply.revision}")
+    present_write(
+        session,
+        reply,
+        f"policy {options.short_name(name)} rolled back as revision {reply.revision}",
+    )
     with suppress(Refused):  # The undo may have deleted the policy.
         if warning := ownership_warning(POLICIES.fetch(session, name)[1]):
             session.output.warn(warning)

@@ -1,11 +1,11 @@
-"""What a plan says about vulnerabilities: those that it fixes and brings, and the severity limits that it exceeds."""
+"""Finds the vulnerabilities that a policy edit fixes and introduces, and the severity limits that it exceeds."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
-from controller.fleet.rollout.demands import Declaration
+from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.rollout.release_review import (
     ReleaseChange,
     ReleaseReview,
@@ -13,24 +13,25 @@ from controller.fleet.rollout.release_review import (
     releases_of,
     versions_named,
 )
-from controller.fleet.rollout.wanted import Report, Wanted
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for
 from controller.fleet.supply.releases import measured_release
-from souverix.v1 import artifact_pb2, release_pb2, rollout_pb2
+from souverix.internal.v1.assignment_pb2 import StepComponent
+from souverix.v1 import artifact_pb2, plan_pb2, policy_pb2, release_pb2
 
 
 def release_changes(
-    supply_policy: AdmissionPolicy, domain: str, report: Report, wanted: Wanted
+    node: AssignedNode, components: Iterable[StepComponent]
 ) -> Iterator[ReleaseChange]:
-    """Yields the updates of one node. What it has follows from what it has measured, never from a version."""
-    for part in wanted:
-        component, running = part.name or report.own_component, report.release(part.name)[0]
+    """Yields a node's changes of release. The old release is identified by its measured digest, not by its version."""
+    supply_policy, domain = node.assignments.supply_policy, node.domain
+    for part in components:
+        state = node.report.state_of(part.name)
+        component, running = part.name, state.version
         if part.version in ("", running):
             continue
         old = new = platform = None
-        state = report.component(part.name)
-        if state is not None and state.digest:
+        if state.digest:
             had = measured_release(supply_policy, domain, component, state.digest, running)
             if had is not None and had.content is not None:
                 platform = had.content.platform if had.spec.platforms else None
@@ -58,14 +59,14 @@ def _only_for(
 
 async def compared(
     review: ReleaseReview, nodes_by_change: Mapping[ReleaseChange, int]
-) -> list[rollout_pb2.VulnerabilityChange]:
+) -> list[plan_pb2.VulnerabilityChange]:
     """Returns what the updates fix and bring, those of most nodes first. Equal results are added up."""
     numbers: Counter[bytes] = Counter()
     for change, nodes in nodes_by_change.items():
         numbers[(await review.compare(change)).SerializeToString(deterministic=True)] += nodes
     results = []
     for encoded, nodes in numbers.most_common():
-        results.append(rollout_pb2.VulnerabilityChange.FromString(encoded))
+        results.append(plan_pb2.VulnerabilityChange.FromString(encoded))
         results[-1].nodes = nodes
     return results
 
@@ -73,21 +74,23 @@ async def compared(
 async def refusals(
     review: ReleaseReview,
     supply_policy: AdmissionPolicy,
-    rollout: Declaration,
-    before: rollout_pb2.RolloutSpec,
+    owner: str,
+    before: policy_pb2.PolicySpec,
+    after: policy_pb2.PolicySpec,
 ) -> list[str]:
-    """Returns why the severity limit would refuse a rollout. `before` is empty unless it is an edit."""
-    old, new = (versions_named(supply_policy, rollout.owner, e) for e in (before, rollout.spec))
-    return await _reasons(review, releases_of(supply_policy, rollout.owner, new - old))
+    """Returns why the severity limit of the domain `owner` would reject a policy edit."""
+    old, new = (versions_named(supply_policy, owner, each) for each in (before, after))
+    return await _reasons(review, releases_of(supply_policy, owner, new - old))
 
 
 async def limits_below(
-    review: ReleaseReview, rollout: Declaration, changes: Iterable[ReleaseChange]
+    review: ReleaseReview, owner: str, changes: Iterable[ReleaseChange]
 ) -> list[str]:
-    """Returns warnings about the limits of lower domains. A zone must not stop the rollout of its siblings."""
-    releases = (e.new for e in changes if e.new is not None and e.new.domain != rollout.owner)
-    reasons = await _reasons(review, () if rollout.spec.undoes else releases)
-    return [f"{reason}; that does not stop this rollout" for reason in reasons]
+    """Returns warnings about the limits of subdomains. A zone must not stop the rollout to its siblings."""
+    releases = (e.new for e in changes if e.new is not None and e.new.domain != owner)
+    return [
+        f"{reason}; that does not stop this rollout" for reason in await _reasons(review, releases)
+    ]
 
 
 async def _reasons(review: ReleaseReview, releases: Iterable[ReviewedRelease]) -> list[str]:

@@ -1,0 +1,123 @@
+"""Finds what may go wrong when a policy edit reaches one node. Warnings name keys, but never values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from google.protobuf.struct_pb2 import Struct
+from souverix.versions import is_downgrade
+
+from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.guard import render
+from controller.fleet.supply.applications import why_impossible
+from controller.fleet.twin.configuration_drift import spell_path
+from controller.fleet.twin.documents import Keys, changes, value_at
+from controller.fleet.twin.effective import EffectiveState
+from souverix.internal.v1.assignment_pb2 import StepComponent
+
+#: Maximum number of keys, versions or domains in one warning.
+MAX_LISTED: Final = 8
+
+
+class NodeUpdate:
+    """The update of a node from its assigned state to `after`. `sees` returns whether the caller may read a domain."""
+
+    def __init__(
+        self, node: AssignedNode, after: EffectiveState, sees: Callable[[str], bool]
+    ) -> None:
+        self._node, self._sees, self._supply_policy = node, sees, node.assignments.supply_policy
+        self._before = node.rendered
+        self._after = render(after, node.report.actual, self._supply_policy, node.domain)
+        self._differing = sorted(
+            name
+            for name, spec in self._after.components.items()
+            if self._before.components.get(name) != spec
+        )
+        #: The components that the node would update.
+        self.components = [
+            each for each in node.expected(self._after, self._differing) if not node.runs(each)
+        ]
+
+    def warnings(self) -> Iterator[str]:
+        """Yields what will not work, and what a rollback could not restore."""
+        report = self._node.report
+        for name, reason in self._after.guarded.items():
+            if self._before.guarded.get(name) != reason:
+                yield f"{name} will not be updated: {reason}"
+        for name in self._differing:
+            spec = self._after.components[name]
+            if report.expectation(name, spec) is None:
+                yield f"{name} is not installed, and no updater is declared for it"
+            elif spec.updater and (reason := why_impossible(report.actual, name, spec.updater)):
+                yield f"{name} will not be updated: {reason}"
+        for each in self.components:
+            state = report.state_of(each.name)
+            if each.version not in ("", state.version):
+                yield from self._version_warnings(each)
+            if each.config_hash not in ("", state.config_hash):
+                yield from self._configuration_warnings(each.name)
+
+    def _version_warnings(self, component: StepComponent) -> Iterator[str]:
+        supply_policy, domain = self._supply_policy, self._node.domain
+        name, version = component.name, component.version
+        state = self._node.report.state_of(name)
+        if supply_policy.artifact(domain, version, name) is None:
+            yield f"{name} {version} has no artifact, so the updater must find it by name; {self._known_versions(name)}"
+        if reason := supply_policy.index.irreversible_versions(domain, name).get(version):
+            yield f"no rollback from {name} {version}: {reason}"
+        if not state.version:
+            return
+        if is_downgrade(state.version, version):
+            yield f"{name} will be downgraded from {state.version} to {version}"
+        previous, no_rollback = (
+            self._before.components.get(name),
+            f"no rollback to {name} {state.version}",
+        )
+        if not supply_policy.admits(domain, state.version, name):
+            yield f"{no_rollback}: it has no verified artifact, and the gate is ENFORCE"
+        elif (
+            state.verification.pinned
+            and supply_policy.artifact(domain, state.version, name) is None
+        ):
+            yield f"{no_rollback}: it has no artifact, and the node has pinned signers"
+        elif not (previous and previous.target_version) and name not in self._before.guarded:
+            yield f"{no_rollback}: no policy or override declares it"
+
+    def _configuration_warnings(self, name: str) -> Iterator[str]:
+        state, previous = self._node.report.state_of(name), self._before.components.get(name)
+        if previous and previous.HasField("configuration"):
+            old = previous.configuration
+        else:
+            old = state.configuration
+            if state.config_hash and not state.HasField("configuration"):
+                yield f"the undeclared configuration of {name} will be replaced as a whole"
+        new = self._after.components[name].configuration
+        if removed := sorted(
+            k for k in changes(new, old) if _has_value(old, k) and not _has_value(new, k)
+        ):
+            yield f"values of {name} will be removed: {listed(map(spell_path, removed))}"
+
+    def _known_versions(self, component: str) -> str:
+        """Lists the newest versions of a component, to expose a typo."""
+        index = self._supply_policy.index
+        artifacts = [
+            each
+            for domain in filter(self._sees, index.path(self._node.domain))
+            for each in index.all_artifacts(domain)
+            if each.exists and each.claim.component == component
+        ]
+        artifacts.sort(key=lambda each: each.write.stamp, reverse=True)
+        versions = listed(each.claim.version for each in artifacts)
+        return f"artifacts exist for {versions}" if versions else "see `get artifacts`"
+
+
+def listed(names: Iterable[str]) -> str:
+    """Joins the first distinct names, and counts the rest."""
+    distinct = list(dict.fromkeys(names))
+    more = f" and {len(distinct) - MAX_LISTED} more" if len(distinct) > MAX_LISTED else ""
+    return ", ".join(distinct[:MAX_LISTED]) + more
+
+
+def _has_value(document: Struct, keys: Keys) -> bool:
+    return not value_at(document, keys).HasField("null_value")
