@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from controller.fleet.twin.versions import Version, prerelease_key, read_version
 from federation.errors import InvalidWrite
 from souverix.formatting import duration_ms
+from souverix.versions import Version, prerelease_key, read_version
 
 #: Longest filter: a page of text, far more than a user writes.
 MAX_FILTER_BYTES: Final = 4096

@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.twin.versions import prerelease_key, read_version
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED
 from controller.readmodel.fields import BY_NAME, FIELD_NAMES
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
+from souverix.versions import prerelease_key, read_version
 
 #: Fields in one order. More fields would have no effect in practice.
 MAX_FIELDS: Final = 4

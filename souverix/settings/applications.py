@@ -7,6 +7,9 @@ from typing import Annotated, Final
 
 from souverix.settings.declaration import AS_WRITTEN, Rule, max_entries
 
+DEFAULT_COMPONENT: Final = "app"
+"""Name of the component whose version an agent's settings give without naming it."""
+
 UPDATERS: Final = ("files", "systemd", "compose", "helm")
 """The updaters that can add a component. Their releases are archives, and so have a manifest."""
 

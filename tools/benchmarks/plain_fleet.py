@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from controller.fleet.twin.versions import read_version
 from controller.readmodel.stored_summary import unpack
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
+from souverix.versions import read_version
 from tools.benchmarks.fleet import NodeFacts, region_of
 from tools.benchmarks.queries import PAGE_SIZE
 

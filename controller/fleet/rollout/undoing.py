@@ -21,10 +21,10 @@ from controller.fleet.twin.effective import (
     Step,
     declared_in,
 )
-from controller.fleet.twin.versions import read_version, version_difference
 from souverix.internal.v1 import facts_pb2
 from souverix.settings.applications import REMOVALS, REMOVED
 from souverix.v1 import node_pb2
+from souverix.versions import read_version, version_difference
 
 #: Versions that dpkg orders, and Semantic Versioning does not: with an epoch, a tilde, or a distribution's revision.
 _PACKAGE_VERSION: Final = re.compile(r"\d+:.+|\d.*(~|\+deb\d|ubuntu\d).*")

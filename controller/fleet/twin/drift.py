@@ -53,10 +53,10 @@ from controller.fleet.twin.value_limits import (
     values_in,
     within_until_ms,
 )
-from controller.fleet.twin.versions import component_of
 from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
+from souverix.versions import component_of
 
 #: Score of one difference, by severity. A node with more severe differences ranks first. One difference of high
 #: severity ranks above two of medium severity.

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import DAMAGED, Installed, Match, compare_content
-from controller.fleet.twin.versions import version_difference
 from souverix.v1 import drift_pb2
+from souverix.versions import version_difference
 
 #: The field that is unknown if the version is the desired one, and nothing shows whether the content is.
 DIGEST_FIELD: Final = "digest"

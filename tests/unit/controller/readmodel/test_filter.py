@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.versions import prerelease_key, read_version
 from controller.readmodel.changes import Changes
 from controller.readmodel.column_types import FieldType
 from controller.readmodel.fields import BY_NAME, FIELDS
@@ -30,6 +29,7 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
 from souverix.cli.selectors import parse_selector
 from souverix.v1 import node_pb2
+from souverix.versions import prerelease_key, read_version
 from tests.examples import examples
 from tests.unit.controller.readmodel.fleets import RandomFleet, twins
 

@@ -7,6 +7,7 @@ Any other text is compared as it is.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from souverix.v1 import drift_pb2
@@ -21,6 +22,12 @@ _VERSION = re.compile(
     r"(?:-(?P<prerelease>[0-9A-Za-z.-]+))?(?:\+(?P<build>[0-9A-Za-z.-]+))?",
     re.ASCII,
 )
+
+#: Versions that dpkg orders and Semantic Versioning does not: with an epoch, a tilde or a distribution's revision.
+_PACKAGE_VERSION = re.compile(r"\d+:.+|\d.*(~|\+deb\d|ubuntu\d).*")
+
+#: Firmware versions often have more than three numbers. dpkg orders these too.
+_LONG_VERSION = re.compile(r"\d+(\.\d+){3,}")
 
 Precedence = tuple[int, int, str]
 
@@ -85,6 +92,53 @@ def version_difference(desired: str, actual: str) -> VersionDifference | None:
     if desired_version.build and desired_version.build != actual_version.build:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, "other_build")
     return None
+
+
+def is_downgrade(running: str, wanted: str) -> bool:
+    """Returns whether `wanted` is known to be older than `running`.
+
+    "7.2-1" may be a pre-release of 7.2 or a distribution's first revision of it, so it is not known to be older.
+    """
+    both = (running, wanted)
+    if any(map(_PACKAGE_VERSION.fullmatch, both)) or all(map(_LONG_VERSION.fullmatch, both)):
+        from univers.debian import Version  # Imported here, because it would slow down every start.
+
+        try:
+            return bool(Version.from_string(wanted) < Version.from_string(running))
+        except ValueError:
+            return False
+    difference = version_difference(wanted, running)
+    old, new = read_version(running), read_version(wanted)
+    if not (difference and old and new) or difference.impact != "ahead_of_desired":
+        return False
+    return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()
+
+
+def why_irreversible(
+    running: str,
+    wanted: str,
+    irreversible: Mapping[str, str],
+    replaced: Iterable[tuple[str, str]] = (),
+) -> str:
+    """Returns why a change from `running` to `wanted` would cross a `noWayBack` release, or an empty string.
+
+    `irreversible` maps each such version to its reason. A change crosses one if wanted < version <= running.
+    `replaced` holds the previous and the new version of the component's recent updates. It orders versions that
+    cannot be compared, such as Git hashes.
+    """
+    if not running or wanted in ("", running):
+        return ""
+    updates = set(replaced)
+
+    def precedes(older: str, newer: str) -> bool:
+        was_replaced = older != newer and (older, newer) in updates
+        return is_downgrade(newer, older) or (was_replaced and not is_downgrade(older, newer))
+
+    for version, reason in sorted(irreversible.items()):
+        is_reached = version_difference(version, running) is None or precedes(version, running)
+        if is_reached and precedes(wanted, version):
+            return f"there is no way back from {version}: {reason}"
+    return ""
 
 
 def _release_difference(

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.versions import component_of, read_version, version_difference
 from souverix.v1 import drift_pb2
+from souverix.versions import component_of, read_version, version_difference
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
