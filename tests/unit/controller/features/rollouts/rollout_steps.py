@@ -1,76 +1,111 @@
-"""Starts rollouts at a controller, and plays its nodes."""
+"""Starts rollouts at a controller, and simulates its nodes."""
 
 from __future__ import annotations
 
 import asyncio
-import time
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.record import Step, assignment_of
+from controller.fleet.assignment.states import State
+
 from controller.fleet.facts import timestamp
-from controller.fleet.layers.attempts import attempts_in
-from controller.fleet.rollout.attempts import State
-from controller.fleet.twin.effective import effective_state
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
+from souverix.v1 import connectivity_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.components import app, app_of, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S, until
 
-OK = node_pb2.RUNTIME_HEALTH_OK
-NAME = f"domains/{ROOT}/rollouts/r1"
+OK, FAILED = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_FAILED
+NAME, JOB = f"domains/{ROOT}/policies/r1", f"domains/{ROOT}/jobs/j1"
 NO_TIME = timedelta(microseconds=1)
-V2 = node_pb2.DesiredState(target_version="2.0")
-FAILED = node_pb2.RUNTIME_HEALTH_FAILED
+V2 = app("2.0")
+CANARY = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
+
+RUNNING, PAUSED = rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED
+TAIL, COMPLETED = rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_COMPLETED
+ABORTED = rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
 def report(
-    proposal: Proposal,
-    node: str,
-    version: str = "1.0",
-    update: Any = None,
-    health: Any = OK,
-    policy: str = "",
+    proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK
 ) -> None:
-    """A report of a node, with the last update of its component."""
+    """Writes a node's report. `update` is the state of its last update, to version 2.0."""
     state = node_pb2.ActualState(
-        reported_version=version,
-        policy=policy,
+        components=running_app(version, health=health),
         runtime=node_pb2.RuntimeState(health=health),
-        report_time=timestamp(time.time_ns() // 1_000_000),
+        report_time=timestamp(proposal.wall_ms),
     )
     if update is not None:
-        component = state.components.add(name="gateway")
-        component.updates.add(version="2.0", state=update, start_time=state.report_time)
+        state.components[0].updates.add(version="2.0", state=update, start_time=state.report_time)
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 
 def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
-    live, away = (
-        connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-        connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
+    state = connectivity_pb2.LinkState(
+        mode=f"CONNECTIVITY_MODE_{'LIVE' if is_live else 'AUTONOMOUS'}"
     )
-    state = connectivity_pb2.LinkState(mode=live if is_live else away)
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
 async def add_nodes(controller: Controller, *nodes: str, is_live: bool = True) -> None:
+    """Adds nodes that run version 1.0 and have no pins."""
     # A leader that is still starting would take these links for its predecessor's, and wait for their heartbeats.
     await controller.clock.idle()
     for node in nodes:
-        steps = create, partial(link, is_live=is_live), report
-        await submit(controller, *(partial(step, node=node) for step in steps))
+        writes = create, partial(link, is_live=is_live), report
+        await submit(controller, *(partial(write, node=node) for write in writes))
 
 
-async def start(controller: Controller, rollout_id: str = "r1", **spec: Any) -> None:
-    request = rollout_pb2.CreateRolloutRequest(
-        domain=ROOT, rollout_id=rollout_id, spec=rollout_pb2.RolloutSpec(soak_time=NO_TIME, **spec)
+def _spec(components: Any, strategy: dict[str, Any]) -> policy_pb2.PolicySpec:
+    return policy_pb2.PolicySpec(components=components, strategy={"soak_time": NO_TIME, **strategy})
+
+
+async def start(
+    controller: Controller, policy_id: str = "r1", target: Any = V2, **strategy: Any
+) -> None:
+    """Creates a staged policy with the components `target`."""
+    request = policy_pb2.CreatePolicyRequest(
+        domain=ROOT, policy_id=policy_id, spec=_spec(target, strategy)
     )
-    await controller.stub.CreateRollout(request)
+    await controller.stub.CreatePolicy(request)
+
+
+async def edit(controller: Controller, target: Any = V2, name: str = NAME, **strategy: Any) -> None:
+    """Replaces a policy's components and strategy."""
+    policy = policy_pb2.Policy(name=name, spec=_spec(target, strategy))
+    await controller.stub.UpdatePolicy(
+        policy_pb2.UpdatePolicyRequest(policy=policy, update_mask={"paths": ["spec"]})
+    )
+
+
+async def start_job(
+    controller: Controller, action: Any = None, ttl: timedelta | None = None, **strategy: Any
+) -> None:
+    """Creates `JOB`, by default a restart."""
+    spec = job_pb2.JobSpec(
+        action=action or {"restart": {}}, ttl=ttl, strategy={"soak_time": NO_TIME, **strategy}
+    )
+    await controller.stub.CreateJob(job_pb2.CreateJobRequest(domain=ROOT, job_id="j1", spec=spec))
+
+
+async def declare(controller: Controller, node: str, override: node_pb2.DesiredState) -> None:
+    changed = node_pb2.Node(name=f"nodes/{node}", desired_state=override)
+    await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=changed))
+
+
+async def restrict(controller: Controller, **spec: Any) -> None:
+    """Replaces the root domain's constraints and freezes."""
+    domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=spec)
+    mask = {"paths": ["spec.constraints", "spec.freezes"]}
+    await controller.stub.UpdateDomain(
+        domain_pb2.UpdateDomainRequest(domain=domain, update_mask=mask)
+    )
 
 
 async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
@@ -79,44 +114,68 @@ async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollo
     return found
 
 
-async def control(controller: Controller, action: Any, name: str = NAME) -> None:
-    request = rollout_pb2.ControlRolloutRequest(name=name, action=action)
-    await controller.stub.ControlRollout(request)
+async def explained(
+    controller: Controller, name: str = NAME, **fields: Any
+) -> rollout_pb2.ExplainRolloutResponse:
+    request = rollout_pb2.ExplainRolloutRequest(name=name, **fields)
+    reply: rollout_pb2.ExplainRolloutResponse = await controller.stub.ExplainRollout(request)
+    return reply
 
 
-def updating(controller: Controller) -> list[str]:
-    """The nodes that have version 2.0 as their desired state."""
-    nodes = sorted(
-        n.removeprefix("nodes/") for n in controller.replica.state.subjects_of(ROOT, "nodes")
+async def control(controller: Controller, action: Any, name: str = NAME, **fields: Any) -> None:
+    await controller.stub.ControlRollout(
+        rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields)
     )
-    return [node for node in nodes if desired(controller, node).target_version == "2.0"]
 
 
-def attempt(controller: Controller, node: str) -> State | None:
-    held = attempts(controller, node)
-    return State(held[-1].state) if held else None
+def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
+    """Returns the merge of a node's pinned revisions and its override."""
+    return Assignments(controller.replica.state, ROOT).of(f"nodes/{node}").effective.desired
 
 
-def attempts(controller: Controller, node: str) -> list[facts_pb2.Attempt]:
-    return list(attempts_in(controller.replica.state, ROOT, f"nodes/{node}").attempts)
+def updating(controller: Controller, version: str = "2.0") -> list[str]:
+    """Returns the nodes that are assigned a version."""
+    nodes = sorted(
+        each.removeprefix("nodes/") for each in controller.replica.state.subjects_of(ROOT, "nodes")
+    )
+    return [node for node in nodes if app_of(assigned(controller, node)).target_version == version]
 
 
-def desired(controller: Controller, node: str) -> node_pb2.DesiredState:
-    """The effective desired state of a node."""
-    return effective_state(controller.replica.state, ROOT, f"nodes/{node}").desired
+def steps(controller: Controller, node: str) -> list[Step]:
+    return list(assignment_of(controller.replica.state, ROOT, f"nodes/{node}").steps)
+
+
+def step_state(controller: Controller, node: str) -> State | None:
+    """Returns the state of a node's last step."""
+    return next((State(each.state) for each in reversed(steps(controller, node))), None)
 
 
 async def until_shown(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout is in a state, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
         while (shown := await rollout(controller, name)).state != state:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.25)
     return shown
 
 
-async def update(controller: Controller, *nodes: str) -> None:
-    """Lets nodes install version 2.0, as soon as it is desired, and waits until this is recognised."""
+async def respond(
+    controller: Controller, node: str, to: str, expected: State, **fields: Any
+) -> None:
+    """Waits until a node is assigned the version `to`, writes its report, and waits for the step's state."""
+    await until(lambda: node in updating(controller, to))
+    await controller.clock.advance(seconds=0.01)
+    await submit(controller, partial(report, node=node, **fields))
+    await until(lambda: step_state(controller, node) is expected)
+
+
+async def update(controller: Controller, *nodes: str, version: str = "2.0") -> None:
     for node in nodes:
-        await until(lambda n=node: n in updating(controller))  # type: ignore[misc]
-        await submit(controller, partial(report, node=node, version="2.0"))
-        await until(lambda n=node: attempt(controller, n) is State.SUCCEEDED)  # type: ignore[misc]
+        await respond(controller, node, version, State.SUCCEEDED, version=version)
+
+
+async def fall_back(controller: Controller, node: str) -> None:
+    await respond(controller, node, "2.0", State.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+
+
+async def crash(controller: Controller, node: str) -> None:
+    await respond(controller, node, "2.0", State.STUCK, version="2.0", health=FAILED)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
+from controller.fleet.assignment.states import State
 
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.attempts import State
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
@@ -23,26 +23,21 @@ from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     NAME,
     OK,
-    V2,
+    RUNNING,
     add_nodes,
-    attempt,
+    control,
+    explained,
     report,
+    restrict,
     rollout,
     start,
+    step_state,
     until_shown,
     updating,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
-
-
-async def restrict(controller: Controller, **spec: Any) -> None:
-    """Declares when nodes of the root may be changed."""
-    domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=domain_pb2.DomainSpec(**spec))
-    request = domain_pb2.UpdateDomainRequest(domain=domain)
-    request.update_mask.paths.extend(["spec.constraints", "spec.freezes"])
-    await controller.stub.UpdateDomain(request)
 
 
 @pytest.fixture
@@ -53,29 +48,41 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 async def test_a_node_waits_until_it_matches_the_condition(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller, target=V2, condition="version >= 1.5 AND battery >= 50")
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
+    await start(controller, condition="version >= 1.5 AND battery >= 50")
+    await until_shown(controller, RUNNING)
     await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].deferred == 1
     await submit(controller, partial(report, node="n1", version="1.5"))
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is State.UPDATING)
 
 
 async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     await restrict(controller, freezes=[freeze])
-    await start(controller, target=V2)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
+    await start(controller)
+    await until_shown(controller, RUNNING)
     await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].deferred == 1
-    explained = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
-    assert explained.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
+    told = await explained(controller)
+    assert told.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
     node = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     obstacle = node.node.effective_desired_state.change_obstacle
-    assert list(obstacle.reasons) == [explained.nodes[0].reason]
+    assert list(obstacle.reasons) == [told.nodes[0].reason]
     await restrict(controller)
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+
+
+async def test_a_rollout_continues_when_a_freeze_expires(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await restrict(
+        controller, freezes=[{"end_time": {"seconds": int(time.time()) + 30}, "reason": "match"}]
+    )
+    await start(controller)
+    await controller.clock.advance(seconds=25)
+    assert not updating(controller)
+    await controller.clock.advance(seconds=10)
+    assert updating(controller) == ["n1"]
 
 
 async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
@@ -94,7 +101,7 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
         proposal.write(ROOT, "nodes/low", ACTUAL_STATE, weak, principal="node:low")
 
     await submit(controller, declare)
-    await start(controller, target=V2)
+    await start(controller)
     await until(lambda: updating(controller) == ["free"])
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["free"]
@@ -106,8 +113,9 @@ async def test_an_emergency_overrides_the_constraints_and_the_audit_log_says_why
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     await restrict(controller, freezes=[freeze])
-    await start(controller, target=V2, override_constraints="CVE-2026-1")
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
+    await start(controller)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
+    await until(lambda: step_state(controller, "n1") is State.UPDATING)
     records = [item.write.body() for item in controller.replica.state.audits]
     noted = [
         (each.resource, each.message) for each in records if each.action == "constraints.overridden"

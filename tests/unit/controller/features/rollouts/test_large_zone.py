@@ -6,15 +6,15 @@ import time
 from functools import partial
 from pathlib import Path
 
-from controller.fleet.rollout.attempts import State
+from controller.fleet.assignment.states import State
+
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
-    V2,
     add_nodes,
-    attempt,
     report,
     start,
+    step_state,
     updating,
 )
 from tests.unit.controller.single_controllers import root_served
@@ -26,11 +26,11 @@ async def test_a_node_has_soaked_only_when_it_is_heard_again(tmp_path: Path) -> 
         await add_nodes(controller, "n1")
         table = controller.replica.connectivity
         table.linked("n1", ROOT, 0, time.monotonic() - 30)
-        await start(controller, target=V2)
+        await start(controller)
         await until(lambda: updating(controller) == ["n1"])
         await submit(controller, partial(report, node="n1", version="2.0"))
         await controller.clock.advance(seconds=10)
-        assert attempt(controller, "n1") is State.SOAKING
+        assert step_state(controller, "n1") is State.SOAKING
         table.heard("n1", None, 0, time.monotonic())
         await controller.clock.advance(seconds=3)
-        assert attempt(controller, "n1") is State.SUCCEEDED
+        assert step_state(controller, "n1") is State.SUCCEEDED

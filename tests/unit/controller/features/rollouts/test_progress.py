@@ -1,82 +1,95 @@
-"""The next wave begins when the one before shows that the target works. `explain` says the same."""
+"""The next wave opens only when there is evidence that the target works."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
+from controller.features.rollouts.rollout import Rollout
 
-from controller.features.rollouts.progress import RolloutProgress, State, advance
-from controller.features.rollouts.verdict import advise, why_unsafe
-from controller.fleet.rollout.demands import Declaration
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import advice_pb2
-from souverix.v1.rollout_pb2 import RolloutSpec, RolloutWave
-from souverix.v1.rollout_pb2 import RolloutWaveCounts as Counts
-
-RUNNING = RolloutProgress(State.RUNNING)
+from controller.features.rollouts.counts import Counts
+from controller.features.rollouts.progress import MAX_CANARIES, advance
+from controller.features.rollouts.verdict import why_unsafe
+from controller.fleet.rollout.runs import Run
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
-def rollout(*waves: RolloutWave, first_rank: int = 1) -> Declaration:
-    order = facts_pb2.RolloutOrder(first_rank=first_rank)
-    return Declaration("global", "rollouts/r", RolloutSpec(waves=waves), order)
+def advanced(
+    first: Counts, rest: Counts, wave: Any = None, **fields: Any
+) -> tuple[RolloutRun, bool]:
+    run = RolloutRun(waves=[first, rest], released_waves=1, **fields)
+    rollout = Rollout(
+        Run("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}])
+    )
+    return run, advance(run, rollout)
 
 
-def test_a_percentage_is_only_left_out_when_all_domains_have_told_about_their_nodes() -> None:
-    tenth, nothing = rollout(RolloutWave(percent=10)), [Counts()] * 2
-    first = advance(RUNNING, tenth, nothing, silent_domains=1)
-    assert (first.released_waves, first.reason) == (1, "wave 1: no report yet from 1 domain")
-    assert advance(first, tenth, nothing, silent_domains=0).released_waves == 2
+@pytest.mark.parametrize(("awaited", "released"), [(1, 1), (0, 2)])
+def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, released: int) -> None:
+    run, _ = advanced(
+        Counts(succeeded=1, deferred=9), Counts(ready=5), silent_domains=1, awaited_domains=awaited
+    )
+    assert run.released_waves == released
 
 
 @pytest.mark.parametrize(
-    ("limits", "canaries", "goes_on"),
+    ("rest", "fields", "changes_nothing", "is_stable"),
     [
-        ({}, Counts(succeeded=9, failed=1), False),
-        ({}, Counts(succeeded=9, stuck=1), False),
-        ({}, Counts(succeeded=9, silent=1), False),
-        ({}, Counts(succeeded=1, deferred=9, skipped=3), True),
-        ({"max_failed": 1}, Counts(succeeded=9, failed=1), True),
-        ({"max_failed": 1}, Counts(succeeded=9, failed=1, stuck=1), False),
-        ({"max_failed": 5}, Counts(failed=1), False),
-        ({"max_failed_percent": 10}, Counts(succeeded=9, failed=1), True),
-        ({"max_failed_percent": 10}, Counts(succeeded=8, failed=1, deferred=90), False),
+        (Counts(unchanged=2), {}, True, True),
+        (Counts(ready=2), {}, True, False),
+        (Counts(deferred=1), {}, True, False),
+        (Counts(unchanged=2), {"silent_domains": 1}, False, False),
+        (Counts(deferred=1), {"has_changes": True}, False, False),
+        (Counts(failed=1), {}, False, False),
     ],
 )
-def test_the_engine_and_the_advice_follow_the_same_limits(
-    limits: dict[str, Any], canaries: Counts, goes_on: bool
+def test_without_evidence_a_revision_is_stable_only_when_all_nodes_hold_it(
+    rest: Counts, fields: Any, changes_nothing: bool, is_stable: bool
 ) -> None:
-    declared, waves = rollout(RolloutWave(name="canary", **limits)), [canaries, Counts(ready=5)]
-    progress = advance(RUNNING, declared, waves, 0)
-    expected = (State.RUNNING, 2) if goes_on else (State.PAUSED, 1)
-    assert (progress.state, progress.released_waves) == expected
-    run = facts_pb2.RolloutRun(target=declared.target, waves=waves, reason=progress.reason)
-    advice, reasons = advise(declared, run, [])
-    assert advice == (advice_pb2.ADVICE_SAFE if goes_on else advice_pb2.ADVICE_UNSAFE)
-    assert goes_on or reasons == [progress.reason]
+    run, promotes = advanced(Counts(), rest, **fields)
+    assert (run.changes_nothing, promotes, run.released_waves) == (changes_nothing, is_stable, 1)
 
 
-def test_a_subtree_stops_at_a_number_but_not_at_a_share() -> None:
+def test_the_list_of_named_canaries_is_bounded() -> None:
+    named = [f"n{number}" for number in range(MAX_CANARIES)]
+    run, _ = advanced(
+        Counts(), Counts(ready=1), canaries=named, candidate={"node": "next", "wave": 1}
+    )
+    assert run.canaries == [*named[1:], "next"]
+
+
+def test_an_unreachable_minimum_holds_only_while_nodes_are_left() -> None:
+    run, promotes = advanced(
+        Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True
+    )
+    assert (promotes, run.is_stalled, run.reason) == (False, True, "wave 1: 1 of 3 nodes updated")
+    assert advanced(Counts(succeeded=1), Counts(unchanged=1), {"min_succeeded": 3})[1]
+
+
+@pytest.mark.parametrize(
+    ("limits", "first", "rest", "is_safe"),
+    [
+        ({}, Counts(succeeded=9, failed=1), Counts(), False),
+        ({}, Counts(succeeded=9, stuck=1), Counts(), False),
+        ({}, Counts(succeeded=9, silent=1), Counts(), False),
+        ({}, Counts(succeeded=1, deferred=9, blocked=3), Counts(failed=2), True),
+        ({}, Counts(succeeded=1), Counts(failed=3), False),
+        ({"max_failed": 1}, Counts(succeeded=9, failed=1), Counts(failed=2), True),
+        ({"max_failed": 1}, Counts(succeeded=9, failed=1, stuck=1), Counts(), False),
+        ({"max_failed_percent": 10}, Counts(succeeded=9, failed=1), Counts(), True),
+        ({"max_failed_percent": 10}, Counts(succeeded=8, failed=1, deferred=90), Counts(), False),
+    ],
+)
+def test_failure_limits(limits: Any, first: Counts, rest: Counts, is_safe: bool) -> None:
+    assert (
+        bool(why_unsafe(RolloutStrategy(waves=[limits], max_failures=2), [first, rest])) != is_safe
+    )
+
+
+def test_a_subtree_stops_at_a_number_but_not_at_a_percentage() -> None:
     waves = [Counts(failed=1), Counts()]
-    assert why_unsafe(rollout(RolloutWave()), waves, is_whole=False)
-    assert not why_unsafe(rollout(RolloutWave(max_failed_percent=10)), waves, is_whole=False)
-
-
-def test_a_node_that_comes_after_the_end_waits_for_a_wave_that_has_not_passed() -> None:
-    declared = rollout(RolloutWave(name="canary"))
-    ended = advance(RUNNING, declared, [Counts(superseded=1), Counts(superseded=2)], 0)
-    assert (ended.state, ended.released_waves) == (State.TAIL, 1)
-    again = advance(ended, declared, [Counts(superseded=1), Counts(ready=1)], 0)
-    assert (again.state, again.released_waves) == (State.RUNNING, 1)
-
-
-def test_the_reason_of_a_pause_follows_the_failures_unless_a_person_gave_it() -> None:
-    declared = rollout(RolloutWave(name="canary"))
-    bad, good = [Counts(stuck=1), Counts(ready=1)], [Counts(succeeded=1), Counts(ready=1)]
-    paused = advance(RUNNING, declared, bad, 0)
-    assert advance(paused, declared, good, silent_domains=1) == paused
-    recovered = advance(paused, declared, good, 0)
-    assert (recovered.state, recovered.reason.endswith("now; resume it")) == (State.PAUSED, True)
-    assert advance(recovered, declared, bad, 0) == paused
-    by_person = RolloutProgress(State.PAUSED, reason="lunch")
-    assert advance(by_person, declared, good, 0) == by_person
+    assert why_unsafe(RolloutStrategy(waves=[{}]), waves, is_whole=False)
+    assert not why_unsafe(
+        RolloutStrategy(waves=[{"max_failed_percent": 10}]), waves, is_whole=False
+    )

@@ -10,35 +10,51 @@ from unittest.mock import patch
 
 import grpc
 import pytest
+from controller.fleet.assignment.states import State
 
-from controller.features.attention.checks.rollouts import ROLLOUT_HELD, check_rollout
-from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.features.rollouts.run import Run
-from controller.fleet.attention.rules import Limits
-from controller.fleet.rollout.attempts import State
-from federation.events.aspects import DESIRED_STATE, EXISTENCE
+from controller.fleet.facts import timestamp
+from controller.fleet.rollout.runs import Run
+from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
-from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import advice_pb2, audit_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    advice_pb2,
+    audit_pb2,
+    domain_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
+from tests.components import app
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
+    ABORTED,
+    CANARY,
+    COMPLETED,
     FAILED,
     NAME,
     NO_TIME,
+    PAUSED,
+    RUNNING,
+    TAIL,
     V2,
     add_nodes,
-    attempt,
-    attempts,
     control,
-    desired,
+    crash,
+    declare,
+    edit,
+    explained,
+    fall_back,
     link,
     report,
+    restrict,
     rollout,
     start,
+    step_state,
+    steps,
     until_shown,
     update,
     updating,
@@ -54,43 +70,89 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
         yield served
 
 
+async def start_stable(controller: Controller) -> None:
+    """Makes version 1.0, which the nodes already run, the stable revision."""
+    await start(controller, target=app("1.0"))
+    await until_shown(controller, COMPLETED)
+
+
+async def add_domain(controller: Controller) -> None:
+    await controller.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
+    )
+
+
+# The budget.
+
+
 async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
-    await start(controller, target=V2, max_unavailable=2)
-    await until(lambda: len(updating(controller)) == 2)
+    await start(controller, max_unavailable=2)
     await controller.clock.advance(seconds=10)
-    first = updating(controller)[0]
-    await update(controller, first)
+    assert updating(controller) == ["n1", "n2"]
+    await update(controller, "n1", "n3", "n2")
+    shown = await until_shown(controller, COMPLETED)
+    assert (shown.waves[0].succeeded, shown.used, shown.complete) == (3, 0, True)
+    assert shown.stable_revision == shown.revision
+
+
+async def test_a_deleted_node_frees_its_slot(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1)
+    await until(lambda: updating(controller) == ["n1"])
+    await controller.write(Key(ROOT, "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=False))
+    await update(controller, "n2")
+
+
+async def test_a_silent_node_keeps_its_slot(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1, max_failures=5, node_timeout=NO_TIME)
+    await until(lambda: step_state(controller, "n1") is State.SILENT)
+    await controller.clock.advance(seconds=10)
+    assert updating(controller) == ["n1"]
+    assert "nodes that are down hold all slots" in (await rollout(controller)).reason
+    await update(controller, "n1", "n2")
+
+
+async def test_a_smaller_budget_applies_to_steps_that_replace_others(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2", "n3")
+    await start(controller)
     await until(lambda: len(updating(controller)) == 3)
-    await update(controller, *({"n1", "n2", "n3"} - {first}))
-    shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
-    assert shown.waves[0].succeeded == 3
-    assert shown.used == rollout_pb2.RolloutTokens()
+    await edit(controller, app("3.0"), max_unavailable=1)
+    await controller.clock.advance(seconds=10)
+    assert not updating(controller, "3.0")
+    await update(controller, "n2", "n3")
+    await controller.clock.advance(seconds=10)
+    assert updating(controller, "3.0") == ["n1"]
 
 
-async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(tmp_path: Path) -> None:
-    async with root_served(tmp_path) as served:
-        await add_nodes(served, "n1")
-        await start(served, target=V2)
-        await served.replica.nodes.caught_up()
-        reconciler, run = RolloutReconciler(served.replica), Run(ROOT, ROOT, "rollouts/r1")
-        draft = await reconciler.reconcile(run)
-        assert callable(draft)
-        with patch.object(served.replica.state.authority, "is_decided_by", return_value=False):
-            await served.replica.journal().submit(draft)
-        assert run.key_in(ROOT).read(served.replica.state) is None
-        await served.replica.journal().submit(draft)
-        assert run.key_in(ROOT).read(served.replica.state) is not None
+async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(
+    controller: Controller,
+) -> None:
+    replica, run = controller.replica, Run(ROOT, ROOT, "policies/r1")
+    await add_nodes(controller, "n1")
+    with patch.object(Engine, "write", return_value=None):
+        await start(controller)
+        draft = await RolloutReconciler(replica).reconcile(run)
+    assert callable(draft)
+    with patch.object(replica.state.authority, "is_decided_by", return_value=False):
+        await replica.journal().submit(draft)
+        assert run.key_in(ROOT).read(replica.state) is None
+    await replica.journal().submit(draft)
+    assert run.key_in(ROOT).read(replica.state) is not None
 
 
-async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Controller) -> None:
+# Waves and the canary.
+
+
+async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "canary")
-    canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
-    await start(controller, target=V2, waves=[canary])
-    await until(lambda: bool(updating(controller)))
+    await start(controller, waves=[CANARY])
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["canary"]
-    assert (await rollout(controller)).reason == "canary: 1 node not updated yet"
+    assert (await rollout(controller)).reason == "canary: no node has been updated yet"
     await update(controller, "canary")
     await until(lambda: len(updating(controller)) == 3)
     records = [item.write.body() for item in controller.replica.state.audits]
@@ -100,321 +162,289 @@ async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Contr
     assert [(each.old_value, each.new_value) for each in progress[1].changes] == [("1", "2")]
 
 
-async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Controller) -> None:
-    await add_nodes(controller, "canary", is_live=False)
-    await add_nodes(controller, "n1")
-    canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
-    await start(controller, target=V2, waves=[canary])
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
-    await controller.clock.advance(seconds=10)
-    assert not updating(controller)
-    assert "nothing shows that the target works" in (await rollout(controller)).reason
-    await submit(controller, partial(link, node="canary"))
-    await update(controller, "canary", "n1")
-
-
-async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
-    controller: Controller,
+@pytest.mark.parametrize("canary", ["offline", "overridden", "missing"])
+async def test_a_first_wave_that_proves_nothing_gets_one_more_node(
+    controller: Controller, canary: str
 ) -> None:
     await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1, max_failures=1)
-    await until(lambda: bool(updating(controller)))
-    (first,) = updating(controller)
-    await submit(controller, partial(report, node=first, update=node_pb2.UPDATE_STATE_ROLLED_BACK))
-    shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    assert "declare another target" in shown.reason
-    assert attempt(controller, first) is State.FAILED
-    assert not updating(controller), "the node should have its earlier desired state"
-    told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
-    assert told.advice == advice_pb2.ADVICE_UNSAFE
-    assert (told.nodes[0].node, told.nodes[0].state) == (first, "failed")
-    context = CheckContext(controller.replica.state, Limits(), ROOT, 0)
-    result = check_rollout.evaluate(context, ROOT, "rollouts/r1")
-    assert [each.kind for each in result.conditions] == [ROLLOUT_HELD]
-    spec = rollout_pb2.RolloutSpec(target=node_pb2.DesiredState(target_version="2.1"))
-    await controller.stub.UpdateRollout(
-        rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))
-    )
-    await until(lambda: attempt(controller, first) is State.UPDATING)
-    assert desired(controller, first).target_version == "2.1"
-
-
-async def test_failures_count_also_when_their_wave_is_removed(controller: Controller) -> None:
-    await add_nodes(controller, "canary", "n1", "n2")
-    canary = rollout_pb2.RolloutWave(node_filter="id = canary")
-    await start(controller, target=V2, waves=[canary], max_failures=1)
-    await update(controller, "canary")
-    await until(lambda: len(updating(controller)) == 2)
-    (second,) = {*updating(controller)} - {"canary"}
-    await submit(controller, partial(report, node=second, update=node_pb2.UPDATE_STATE_FAILED))
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    request = rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME))
-    request.update_mask.paths.append("spec.waves")
-    await controller.stub.UpdateRollout(request)
+    if canary != "missing":
+        await add_nodes(controller, "canary", is_live=canary != "offline")
+    if canary == "overridden":
+        await declare(controller, "canary", node_pb2.DesiredState(components=app("1.0")))
+    await start(controller, waves=[{"percent": 1} if canary == "missing" else CANARY])
     await controller.clock.advance(seconds=10)
-    assert (await rollout(controller)).waves[0].failed == 1
+    assert updating(controller) == ["n1"]
+    assert (await rollout(controller)).waves[0].updating == 1
+    await update(controller, "n1", "n2")
 
 
-async def test_a_node_gets_again_what_failed_only_when_a_person_asks(
+async def test_a_revision_waits_until_a_canary_has_connected_and_reported(
+    controller: Controller,
+) -> None:
+    await controller.clock.idle()
+    await submit(controller, partial(create, node="n1"), partial(link, node="n1"))
+    await start(controller)
+    await controller.clock.advance(seconds=10)
+    shown = await rollout(controller)
+    assert (shown.stable_revision, shown.reason) == (
+        "",
+        "no node is available as a canary; 1 cannot be updated now",
+    )
+    await submit(controller, partial(report, node="n1"))
+    await update(controller, "n1")
+
+
+async def test_an_edit_during_a_rollout_starts_again_with_the_canary(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "canary", "n1", "n2")
+    await start(controller, waves=[CANARY], max_unavailable=1)
+    await update(controller, "canary")
+    await until(lambda: "n1" in updating(controller))
+    await edit(controller, app("3.0"), waves=[CANARY])
+    await controller.clock.advance(seconds=10)
+    assert (updating(controller), updating(controller, "3.0")) == (["n1"], ["canary"])
+    await update(controller, "canary", "n1", "n2", version="3.0")
+
+
+async def test_a_revision_that_changes_no_node_becomes_stable_without_a_step(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
-    await start(controller, target=V2)
-    await until(lambda: bool(updating(controller)))
-    await submit(controller, partial(report, node="n1", update=node_pb2.UPDATE_STATE_FAILED))
-    await until(lambda: attempt(controller, "n1") is State.FAILED)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+    await add_nodes(controller, "n2", is_live=False)
+    await start(controller, target=app("1.0"), waves=[CANARY])
+    assert (await until_shown(controller, COMPLETED)).waves[1].unchanged == 2
+    assert (updating(controller, "1.0"), steps(controller, "n1")) == (["n1", "n2"], [])
+
+
+async def test_an_undo_can_skip_the_waves_but_not_the_budget(controller: Controller) -> None:
+    await add_nodes(controller, "canary", "n1", "n2")
+    await start_stable(controller)
+    await edit(controller, waves=[CANARY], max_unavailable=2)
+    await update(controller, "canary", "n1", "n2")
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, skip_waves=True)
     await controller.clock.advance(seconds=10)
-    assert not updating(controller)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
-    await update(controller, "n1")
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+    assert updating(controller, "1.0") == ["canary", "n1"]
 
 
-async def test_a_node_that_comes_late_is_updated(controller: Controller) -> None:
+async def test_a_returning_node_goes_directly_to_the_target(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await add_nodes(controller, "late", is_live=False)
-    await start(controller, target=V2)
+    await start(controller, target=app("1.9"))
+    await update(controller, "n1", version="1.9")
+    await edit(controller)
     await update(controller, "n1")
-    shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_TAIL)
-    assert shown.waves[0].deferred == 1
-    told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+    assert not (await until_shown(controller, TAIL)).complete
+    told = await explained(controller)
     assert told.advice == advice_pb2.ADVICE_SAFE
     assert [(node.node, node.state) for node in told.nodes] == [("late", "deferred")]
     await submit(controller, partial(link, node="late"))
     await update(controller, "late")
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+    await until_shown(controller, COMPLETED)
 
 
-async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
+async def test_a_node_takes_the_steps_of_two_policies_one_after_the_other(
     controller: Controller,
 ) -> None:
+    other = f"domains/{ROOT}/policies/values"
     await add_nodes(controller, "n1")
-    await start(controller, target=node_pb2.DesiredState(target_version="1.9"))
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
-    await submit(controller, partial(report, node="n1", version="1.9"))
-    await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
-    await start(controller, "r2", target=V2)
-    await update(controller, "n1")
-    await add_nodes(controller, "late")
-    await update(controller, "late")
-    assert [each.rollout for each in attempts(controller, "late")] == [
-        f"domains/{ROOT}/rollouts/r2"
-    ]
-    shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
-    assert (shown.waves[0].succeeded, shown.waves[0].superseded) == (0, 2)
-
-
-async def test_a_person_pauses_and_resumes(controller: Controller) -> None:
-    await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1)
-    await until(lambda: bool(updating(controller)))
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    (first,) = updating(controller)
-    await update(controller, first)
+    await start(controller)
+    await until(lambda: updating(controller))
+    await start(controller, "values", app(configuration={"port": 80}))
     await controller.clock.advance(seconds=10)
-    assert len(updating(controller)) == 1
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
-    await until(lambda: len(updating(controller)) == 2)
+    assert (await explained(controller, other)).nodes[0].reason == f"{NAME} is updating the node"
+    await submit(controller, partial(report, node="n1", version="2.0"))
+    await until(lambda: [each.source for each in steps(controller, "n1")] == [NAME, other])
 
 
-async def test_nodes_that_come_after_an_abort_get_nothing(controller: Controller) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=V2)
-    await update(controller, "n1")
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)
-    await add_nodes(controller, "n2")
+# Failures, pauses and aborts.
+
+
+async def test_a_failure_pauses_the_rollout_until_there_is_a_fix(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1)
+    await fall_back(controller, "n1")
+    shown = await until_shown(controller, PAUSED)
+    assert shown.reason.startswith(f"1 node failed, and the limit is 0 (n1 in {ROOT})")
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["n1"]
+    told = await explained(controller)
+    assert (told.advice, told.nodes[0].node, told.nodes[0].state) == (
+        advice_pb2.ADVICE_UNSAFE,
+        "n1",
+        "failed",
+    )
+    await edit(controller, app("2.1"))
+    await update(controller, "n1", "n2", version="2.1")
+    await until_shown(controller, COMPLETED)
 
 
-async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
+async def test_resume_accepts_the_failures_so_far_and_only_retry_repeats_them(
     controller: Controller,
 ) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=V2)
-    await update(controller, "n1")
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
-    await controller.stub.DeleteRollout(rollout_pb2.DeleteRolloutRequest(name=NAME))
-    await start(controller, target=V2)
-    await until(lambda: len(attempts(controller, "n1")) == 2)
-
-
-async def test_a_rollout_is_undone_by_another_one(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
-    old = node_pb2.DesiredState(target_version="1.0")
-    key = Key(ROOT, "nodes/n1", DESIRED_STATE)
-
-    def declare(proposal: Proposal) -> None:
-        proposal.write(*key, old, principal="user:alice")
-
-    await submit(controller, declare)
-    await start(controller, target=V2)
-    await update(controller, "n1", "n2")
-    await add_nodes(controller, "n3", is_live=False)
-    await start(controller, "back", undoes=NAME)
-    await until(lambda: not updating(controller))
-    assert (await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)).reason.endswith(
-        "undoes it"
-    )
+    await start(controller, max_unavailable=1)
     for node in ("n1", "n2"):
-        assert desired(controller, node) == old
-        await submit(controller, partial(report, node=node, version="1.0"))
-    name = f"domains/{ROOT}/rollouts/back"
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED, name)
+        await fall_back(controller, node)
+        await until_shown(controller, PAUSED)
+        await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+    await controller.clock.advance(seconds=10)
+    shown = await rollout(controller)
+    assert (shown.state, shown.waves[0].failed, shown.stable_revision) == (RUNNING, 2, "")
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
+    await until(lambda: step_state(controller, "n1") is State.UPDATING)
 
 
-async def test_a_deleted_node_takes_no_place(controller: Controller) -> None:
+async def test_failures_still_count_when_their_wave_is_removed(controller: Controller) -> None:
+    await add_nodes(controller, "canary", "n1")
+    await start(controller, waves=[CANARY, {"node_filter": "id = n1"}])
+    await update(controller, "canary")
+    await fall_back(controller, "n1")
+    await edit(controller)
+    await controller.clock.advance(seconds=10)
+    assert (await rollout(controller)).waves[0].failed == 1
+
+
+async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "canary", "n1", "n2")
+    await start(controller, waves=[CANARY], max_unavailable=1)
+    await update(controller, "canary")
+    await until(lambda: "n1" in updating(controller))
+    await crash(controller, "canary")
+    await until_shown(controller, PAUSED)
+    await update(controller, "n1", "canary")
+    await controller.clock.advance(seconds=10)
+    assert not steps(controller, "n2")
+
+
+async def test_a_node_that_is_down_gets_the_fix_before_its_wave(controller: Controller) -> None:
+    await add_nodes(controller, "canary", "n1")
+    strategy: Any = {"waves": [CANARY], "max_unavailable": 1, "condition": "health = OK"}
+    await start(controller, **strategy)
+    await update(controller, "canary")
+    await crash(controller, "n1")
+    await edit(controller, app("2.1"), **strategy)
+    await update(controller, "n1", "canary", version="2.1")
+
+
+async def test_a_node_is_stuck_only_after_its_update_has_ended(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller)
+    await until(lambda: updating(controller))
+    verifying = partial(report, update=node_pb2.UPDATE_STATE_VERIFYING)
+    await submit(controller, partial(verifying, node="n1", version="2.0", health=FAILED))
+    await controller.clock.advance(seconds=10)
+    assert step_state(controller, "n1") is State.UPDATING
+    await crash(controller, "n1")
+    await update(controller, "n1")
+
+
+async def test_an_automatic_abort_rolls_back_and_only_slot_holders_ignore_a_freeze(
+    controller: Controller,
+) -> None:
     await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1)
-    await until(lambda: bool(updating(controller)))
-    first = updating(controller)[0]
-    gone = facts_pb2.Existence(exists=False)
+    await start_stable(controller)
+    await edit(controller, on_failure="abort", condition="version = 1.0")
+    await update(controller, "n1")
+    await restrict(controller, freezes=[{"end_time": timestamp(2**41), "reason": "elections"}])
+    await submit(controller, partial(report, node="n2", version="2.0", health=FAILED))
+    await update(controller, "n2", version="1.0")
+    await controller.clock.advance(seconds=10)
+    assert updating(controller) == ["n1"]
+    await restrict(controller)
+    await update(controller, "n1", version="1.0")
+    await controller.clock.advance(seconds=10)
+    shown = await rollout(controller)
+    assert (shown.state, shown.complete, shown.waves[0].succeeded) == (ABORTED, False, 2)
+    assert shown.target_revision == shown.stable_revision != shown.revision
 
-    def delete(proposal: Proposal) -> None:
-        proposal.write(ROOT, f"nodes/{first}", EXISTENCE, gone, principal="user:alice")
 
-    await submit(controller, delete)
-    await until(lambda: len(updating(controller)) == 2)
+async def test_a_user_pauses_and_resumes(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1)
+    await until(lambda: updating(controller))
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
+    await update(controller, "n1")
+    await controller.clock.advance(seconds=10)
+    assert updating(controller) == ["n1"]
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+    await update(controller, "n2")
 
 
-async def test_a_scan_of_the_rollouts_outlasts_a_new_domain(controller: Controller) -> None:
-    await start(controller, target=V2)
-    replica = controller.replica
-    scan = iter(Engine(replica.state, replica.config.controller.id).runs())
-    assert next(scan).name == NAME
-    child = domain_pb2.CreateDomainRequest(domain_id="edge-a2", spec={"parent": ROOT})
-    await controller.stub.CreateDomain(child)
-    assert not list(scan)
+# Changes of the fleet.
+
+
+async def test_an_override_during_an_update_frees_the_slot_and_is_named(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1)
+    await until(lambda: updating(controller))
+    await declare(controller, "n1", node_pb2.DesiredState(components=app("3.0")))
+    await submit(controller, partial(report, node="n1", version="3.0"))
+    await update(controller, "n2")
+    assert (await until_shown(controller, COMPLETED)).waves[0].overridden == 1
+    assert (await explained(controller)).nodes[0].reason == "overridden by the node's override"
 
 
 async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> None:
-    child = domain_pb2.CreateDomainRequest(domain_id="edge-a2", spec={"parent": ROOT})
-    await controller.stub.CreateDomain(child)
+    await add_domain(controller)
     await add_nodes(controller, "n1")
-    await start(controller, target=V2)
-    await until(lambda: bool(updating(controller)))
-    move = node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2")
+    await start(controller)
+    await until(lambda: updating(controller))
+    move = node_pb2.MoveNodeRequest(name="nodes/n1", domain="shop")
     code, _, message = await refusal(controller.stub.MoveNode(move))
     assert (code, NAME in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
     await update(controller, "n1")
     await controller.stub.MoveNode(move)
+    assert (await until_shown(controller, COMPLETED)).waves[0].succeeded == 1
 
 
-async def test_a_node_that_has_the_target_already_does_not_wait_for_its_next_report(
+async def test_a_finished_rollout_is_inert_until_a_node_falls_behind(
     controller: Controller,
 ) -> None:
+    await add_domain(controller)
     await add_nodes(controller, "n1")
-    await submit(controller, partial(report, node="n1", version="2.0"))
-    key = Key(ROOT, "nodes/n1", DESIRED_STATE)
-
-    def declare(proposal: Proposal) -> None:
-        proposal.write(*key, V2, principal="user:alice")
-
-    await submit(controller, declare)
-    await start(controller, target=V2)
-    await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
-
-
-async def test_a_policy_reaches_nodes_like_a_version(controller: Controller) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=node_pb2.DesiredState(policy="strict"))
-    await until(lambda: attempt(controller, "n1") is State.UPDATING)
-    await submit(controller, partial(report, node="n1", policy="strict"))
-    await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
-
-
-async def test_a_node_under_an_enforced_policy_is_skipped(
-    controller: Controller,
-) -> None:
-    await add_nodes(controller, "n1")
-    spec = policy_pb2.PolicySpec(target_version="1.9", enforced=True)
-    request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec)
-    await controller.stub.CreatePolicy(request)
-    await start(controller, target=V2)
-    await until(lambda: attempt(controller, "n1") is State.SKIPPED)
-    (held,) = attempts(controller, "n1")
-    assert held.reason == f"domains/{ROOT}/policies/held is enforced, and decides target_version"
-
-
-async def test_what_a_person_declares_for_a_node_during_its_update_stays(
-    controller: Controller,
-) -> None:
-    await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1)
-    await until(lambda: bool(updating(controller)))
-    (first,) = updating(controller)
-    key = Key(ROOT, f"nodes/{first}", DESIRED_STATE)
-    own = node_pb2.DesiredState(target_version="3.0")
-    node = node_pb2.Node(name=f"nodes/{first}", desired_state=own)
-    await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
-    await submit(controller, partial(report, node=first, version="3.0"))
-    await until(lambda: attempt(controller, first) is State.SUPERSEDED)
-    assert key.read(controller.replica.state) == own
-    await until(lambda: bool(updating(controller)))
-
-
-async def test_a_silent_node_keeps_its_place(controller: Controller) -> None:
-    await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1, node_timeout=NO_TIME)
-    await until(lambda: State.SILENT in (attempt(controller, "n1"), attempt(controller, "n2")))
+    await start(controller)
+    await update(controller, "n1")
+    finished = await until_shown(controller, COMPLETED)
     await controller.clock.advance(seconds=10)
-    (first,) = updating(controller)
-    await submit(controller, partial(report, node=first, version="2.0"))
-    await until(lambda: len(updating(controller)) == 2)
+    with patch.object(RolloutReconciler, "reconcile") as reconcile:
+        await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+        await submit(controller, partial(link, node="n1", is_live=False))
+        await controller.clock.advance(seconds=70)
+    assert (reconcile.call_args_list, await rollout(controller)) == ([], finished)
+    await add_nodes(controller, "unpinned")
+    await update(controller, "unpinned")
 
 
-async def test_a_better_target_reaches_nodes_that_the_last_one_left_unhealthy(
-    controller: Controller,
-) -> None:
-    await add_nodes(controller, "n1", "n2")
-    await start(controller, target=V2, max_unavailable=1, max_failures=1)
-    await until(lambda: bool(updating(controller)))
-    first = updating(controller)[0]
-    await submit(controller, partial(report, node=first, version="2.0", health=FAILED))
-    await until(lambda: attempt(controller, first) is State.STUCK)
-    spec = rollout_pb2.RolloutSpec(target=node_pb2.DesiredState(target_version="2.1"))
-    await controller.stub.UpdateRollout(
-        rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))
+async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    spec = policy_pb2.PolicySpec(components=V2)
+    await controller.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="r1", spec=spec)
     )
-    await until(lambda: attempt(controller, first) is State.UPDATING)
-    await submit(controller, partial(report, node=first, version="2.1"))
-    await until(lambda: attempt(controller, first) is State.SUCCEEDED)
-
-
-async def test_a_small_percentage_of_a_few_nodes_is_left_out(controller: Controller) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=V2, waves=[rollout_pb2.RolloutWave(percent=1)])
-    await update(controller, "n1")
-
-
-async def test_a_node_that_is_unhealthy_afterwards_is_stuck(controller: Controller) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=V2)
-    await until(lambda: bool(updating(controller)))
-    verifying = partial(report, update=node_pb2.UPDATE_STATE_VERIFYING)
-    await submit(controller, partial(verifying, node="n1", version="2.0", health=FAILED))
     await controller.clock.advance(seconds=10)
-    assert attempt(controller, "n1") is State.UPDATING, "the node is not done yet"
-    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
-    await until(lambda: attempt(controller, "n1") is State.STUCK)
-    await update(controller, "n1")
+    assert (await rollout(controller)).complete
+    assert not list(controller.replica.state.subjects_of(ROOT, "runs"))
 
 
 @pytest.mark.parametrize(
-    ("spec", "field"),
+    ("strategy", "field"),
     [
-        ({}, "spec.target"),
-        ({"target": V2, "undoes": NAME}, "spec.target"),
-        ({"target": V2, "node_filter": "colour = red"}, "filter"),
+        ({"on_failure": "ignore"}, "on_failure"),
+        ({"waves": [{"percent": 101}]}, "waves.percent"),
+        ({"waves": [{"node_filter": "colour = red"}]}, "waves.node_filter"),
+        ({"condition": "battery >"}, "condition"),
     ],
 )
-async def test_what_cannot_be_rolled_out_is_refused(
-    controller: Controller, spec: Any, field: str
+async def test_an_invalid_strategy_is_rejected(
+    controller: Controller, strategy: Any, field: str
 ) -> None:
-    code, info, _ = await refusal(start(controller, **spec))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    code, info, _ = await refusal(start(controller, **strategy))
+    assert (code, info.metadata["field"]) == (
+        grpc.StatusCode.INVALID_ARGUMENT,
+        f"spec.strategy.{field}",
+    )

@@ -1,28 +1,28 @@
-"""A rollout can be looked at before it begins, and domain by domain while it runs."""
+"""The status of a rollout explains each domain and node."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import grpc
 import pytest
 
-from controller.features.attention.checks.rollouts import check_rollout
-from controller.features.attention.fact_check import CheckContext
-from controller.features.rollouts.run import Run
-from controller.fleet.attention.rules import Limits
-from souverix.v1 import domain_pb2, rollout_pb2
+from controller.features.rollouts.engine import Engine
+from controller.fleet.rollout.runs import Run
+from souverix.v1 import attention_pb2, domain_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
-    FAILED,
+    COMPLETED,
     NAME,
-    V2,
+    PAUSED,
+    RUNNING,
     add_nodes,
     control,
-    report,
+    explained,
+    fall_back,
     start,
     until_shown,
     update,
@@ -39,61 +39,35 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
         yield served
 
 
-async def test_a_plan_shows_the_nodes_of_each_wave_and_writes_nothing(
-    controller: Controller,
-) -> None:
-    await add_nodes(controller, "n1", "n2")
-    await add_nodes(controller, "canary", is_live=False)
-    wave = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
-    spec = rollout_pb2.RolloutSpec(target=V2, waves=[wave], max_unavailable=1)
-    planned = await controller.stub.PlanRollout(
-        rollout_pb2.PlanRolloutRequest(domain=ROOT, spec=spec)
-    )
-    assert [(wave.ready, wave.deferred) for wave in planned.waves] == [(0, 1), (2, 0)]
-    assert [(d.domain, d.ready, d.deferred) for d in planned.domains] == [(ROOT, 2, 1)]
-    assert list(planned.obstacles) == ["canary: none of its 1 nodes can be updated now"]
-    assert planned.shortest_time.seconds == 3 * (600 + 60)
-    listed = await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())
-    assert not listed.rollouts
-
-
-async def test_a_plan_includes_nodes_that_were_just_created(controller: Controller) -> None:
-    await submit(controller, *(partial(create, node=f"n{number}") for number in range(100)))
-    planned = await controller.stub.PlanRollout(
-        rollout_pb2.PlanRolloutRequest(domain=ROOT, spec=rollout_pb2.RolloutSpec(target=V2))
-    )
-    assert [wave.deferred for wave in planned.waves] == [100]
-
-
-async def test_an_explanation_shows_the_places_of_each_domain(controller: Controller) -> None:
+async def test_an_explanation_shows_the_slots_of_each_domain(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
-    await start(controller, target=V2, max_unavailable=2)
+    await start(controller, max_unavailable=2)
     await until(lambda: len(updating(controller)) == 2)
-    told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+    told = await explained(controller)
     (domain,) = told.domains
-    assert (domain.domain, domain.parent, domain.granted.unavailable) == (ROOT, "", 2)
+    assert (domain.domain, domain.parent, domain.granted) == (ROOT, "", 2)
 
 
 async def test_an_explanation_leaves_out_a_deleted_domain(controller: Controller) -> None:
-    async def explained() -> list[str]:
-        told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+    async def domains() -> list[str]:
+        told = await explained(controller)
         return [each.domain for each in told.domains]
 
     await add_nodes(controller, "n1")
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
     await controller.stub.CreateDomain(lab)
-    await start(controller, target=V2)
-    part = Run("lab", ROOT, "rollouts/r1").key_in("lab")
+    await start(controller)
+    part = Run("lab", ROOT, "policies/r1").key_in("lab")
     await until(lambda: part.read(controller.replica.state) is not None)
-    assert await explained() == [ROOT, "lab"]
+    assert await domains() == [ROOT, "lab"]
     deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
     await controller.stub.DeleteDomain(deletion)
-    assert await explained() == [ROOT]
+    assert await domains() == [ROOT]
 
 
 async def test_a_negative_number_of_nodes_is_refused(controller: Controller) -> None:
-    await start(controller, target=V2)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
+    await start(controller)
+    await until_shown(controller, RUNNING)
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)
     code, info, _ = await refusal(controller.stub.ExplainRollout(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
@@ -104,7 +78,7 @@ async def test_an_explanation_shows_problems_first_and_counts_the_rest(
 ) -> None:
     await add_nodes(controller, "b-away", "a-away", "c-away", is_live=False)
     await add_nodes(controller, "done", "slow")
-    await start(controller, target=V2)
+    await start(controller)
     await update(controller, "done")
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=2)
     told = await controller.stub.ExplainRollout(request)
@@ -113,40 +87,52 @@ async def test_an_explanation_shows_problems_first_and_counts_the_rest(
     assert told.node_count == 4
 
 
-async def test_a_late_failure_needs_attention_until_the_rollout_is_undone(
+async def test_a_failure_needs_attention_until_the_rollout_is_retried(
     controller: Controller,
 ) -> None:
-    def conditions() -> list[str]:
-        context = CheckContext(controller.replica.state, Limits(), ROOT, 0)
-        return [c.message for c in check_rollout.evaluate(context, ROOT, "rollouts/r1").conditions]
+    async def is_held() -> bool:
+        await controller.clock.advance(seconds=10)
+        reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+        return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_HELD for each in reply.items)
 
     await add_nodes(controller, "n1")
-    await start(controller, target=V2)
+    await start(controller)
+    assert not await is_held()
+    await fall_back(controller, "n1")
+    assert await is_held()
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
+    assert not await is_held()
+
+
+async def test_a_deletion_is_watched_to_its_end_and_then_leaves_the_list(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller)
     await update(controller, "n1")
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
-    retry = rollout_pb2.ControlRolloutRequest(
-        name=NAME, action=rollout_pb2.ROLLOUT_ACTION_RETRY, validate_only=True
-    )
-    assert not (await controller.stub.ControlRollout(retry)).rollout.state, "a watch would end"
-    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    (cause,) = conditions()
-    assert "had passed all waves" in cause
-    await start(controller, "back", undoes=NAME)
-    assert (await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)).reason
-    assert not conditions()
+    await until_shown(controller, COMPLETED)
+    with patch.object(Engine, "write", return_value=None):
+        await controller.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME))
+        (listed,) = (await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())).rollouts
+    assert (listed.summary, listed.state, listed.complete) == ("deletion", 0, False)
+    watch = controller.stub.WatchRollouts(rollout_pb2.WatchRolloutsRequest())
+    async with asyncio.timeout(30):
+        while (await watch.read()).changed.state != COMPLETED:
+            pass
+    watch.cancel()
+    assert not (await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())).rollouts
 
 
 async def test_an_explanation_says_what_ready_nodes_wait_for(controller: Controller) -> None:
     async def reasons() -> list[str]:
-        told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+        told = await explained(controller)
         return [each.reason for each in told.nodes if each.state == "ready"]
 
     await add_nodes(controller, "c1", "c2", "n1")
-    await start(controller, target=V2, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
+    await start(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
     await until(lambda: updating(controller))
     await controller.clock.advance(seconds=2)
-    assert await reasons() == ["it waits for a slot in the budget", "its wave has not begun"]
+    assert await reasons() == ["waiting for a slot in the budget", "waiting for its wave"]
     await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
+    await until_shown(controller, PAUSED)
     assert await reasons() == ["the rollout is paused"] * 2

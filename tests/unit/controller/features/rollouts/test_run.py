@@ -1,37 +1,119 @@
-"""A domain divides its places as the domain above wants it."""
+"""A root and its zones exchange slots, counts and failures through their records."""
 
 from __future__ import annotations
 
-from controller.features.rollouts.accounts import Rollout
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from controller.features.rollouts.rollout import Rollout
+
+from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.nodes import OwnNodes
-from controller.features.rollouts.run import as_counted, next_run
-from controller.fleet.rollout.demands import Declaration
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import rollout_pb2
+from controller.features.rollouts.run import NextRun, Surroundings, mark_unreachable, next_run
+from controller.fleet.rollout.runs import Run
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1.rollout_pb2 import RolloutStrategy
+
+NO_NODES = OwnNodes([Counts()])
 
 
-def test_a_reduced_budget_holds_also_in_the_domains_below() -> None:
-    spec = rollout_pb2.RolloutSpec(max_unavailable=10, max_failures=1000)
-    declared = Declaration("top", "rollouts/r", spec, facts_pb2.RolloutOrder())
-    none = rollout_pb2.RolloutTokens()
-    top, below, left, updating = facts_pb2.RolloutRun(), facts_pb2.RolloutRun(), 100, []
-    for step in range(20):
-        spec.max_unavailable = 10 if step < 10 else 1
-        told = [below] if below.holder else []
-        empty = OwnNodes([rollout_pb2.RolloutWaveCounts()], none, [0])
-        top = next_run(
-            top, "top", Rollout(declared, None, None, told, [] if told else ["below"]), empty
-        ).run
-        own = OwnNodes([rollout_pb2.RolloutWaveCounts(ready=left)], none, [left])
-        due = next_run(below, "below", Rollout(declared, top, top, []), own)
-        below, left = due.run, left - due.slots
-        updating.append(due.slots)
-    assert (updating[9], updating[-1]) == (10, 1)
+def waiting(count: int) -> OwnNodes:
+    return OwnNodes([Counts(ready=count)], demand=count, has_changes=True)
 
 
-def test_a_retry_hides_the_failures_of_a_domain_only_until_it_begins_the_new_round() -> None:
-    order = facts_pb2.RolloutOrder(number=1, round=1, retry_round=1)
-    retried = Declaration("top", "rollouts/r", rollout_pb2.RolloutSpec(), order)
-    for own_round, failed in ((0, 0), (1, 1)):
-        record = facts_pb2.RolloutRun(round=own_round, waves=[{"failed": 1}])
-        assert as_counted(record, retried, is_cut_off=False).waves[0].failed == failed
+def failed(*nodes: str) -> OwnNodes:
+    return OwnNodes([Counts(failed=len(nodes))], failed=nodes)
+
+
+class Tree:
+    """The records of the domain "top" and its zones."""
+
+    def __init__(self, **strategy: Any) -> None:
+        self.rollout = Rollout(
+            Run("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1"
+        )
+        self.top, self.zones = RolloutRun(), dict[str, RolloutRun]()
+
+    def lead(
+        self, own: OwnNodes = NO_NODES, unreachable: tuple[str, ...] = (), holder: str = "top/1"
+    ) -> NextRun:
+        for zone in unreachable:
+            mark_unreachable(self.zones[zone], self.rollout)
+        around = Surroundings(children=list(self.zones.values()), unreachable=unreachable)
+        result = next_run(self.top, holder, self.rollout, around, own)
+        self.top = result.record
+        return result
+
+    def report(self, zone: str, own: OwnNodes, incarnation: int = 1) -> NextRun:
+        rollout = replace(self.rollout, run=self.rollout.run._replace(domain=zone))
+        before = self.zones.get(zone, RolloutRun())
+        result = next_run(
+            before, f"{zone}/{incarnation}", rollout, Surroundings(self.top, self.top), own
+        )
+        self.zones[zone] = result.record
+        return result
+
+
+def test_a_reduced_budget_also_holds_in_the_zones() -> None:
+    tree, slots = Tree(), []
+    for turn in range(20):
+        tree.rollout.strategy.max_unavailable = 10 if turn < 10 else 1
+        tree.lead()
+        slots.append(tree.report("a", waiting(100)).slots)
+    assert (slots[9], slots[-1]) == (10, 1)
+
+
+def test_a_disconnected_zone_keeps_its_slots_across_revisions_and_is_named() -> None:
+    tree = Tree(max_unavailable=2)
+    tree.report("a", waiting(5))
+    tree.lead()
+    tree.rollout = replace(tree.rollout, revision="2", target="2", epoch="2/0")
+    assert tree.lead(waiting(1), unreachable=("a",)).slots == 0
+    assert "controller of a holds the slots; raise maxUnavailable" in tree.top.reason
+    tree.rollout.strategy.max_unavailable = 4
+    assert tree.lead(waiting(2), unreachable=("a",)).slots == 2
+
+
+def test_the_slots_of_a_restored_zone_are_free_only_after_a_resume() -> None:
+    tree = Tree(max_unavailable=1)
+    tree.report("a", waiting(1))
+
+    def slots_after_restore() -> int:
+        for _ in range(3):
+            tree.lead()
+            slots = tree.report("a", waiting(1), incarnation=2).slots
+        return slots
+
+    assert slots_after_restore() == 0
+    tree.rollout = replace(tree.rollout, epoch="1/1")
+    assert slots_after_restore() == 1
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_new_owner_pauses_only_an_unfinished_rollout(is_finished: bool) -> None:
+    tree = Tree()
+    tree.rollout = replace(tree.rollout, is_stable=is_finished)
+    tree.lead()
+    assert (tree.lead(holder="top/2").stop is None) == is_finished
+
+
+def test_only_a_new_failure_stops_a_rollout_even_if_the_count_stays() -> None:
+    tree = Tree()
+    history = (["n1"], ["n1"], ["n2"], ["n2", "n3"], ["n3"])
+    assert [bool(tree.lead(failed(*each)).stop) for each in history] == [
+        True,
+        False,
+        True,
+        True,
+        False,
+    ]
+
+
+def test_the_lowest_domain_that_sees_too_many_failures_stops_the_rollout() -> None:
+    tree = Tree(max_failures=1, on_failure="abort")
+    assert not any(tree.report(zone, failed(zone)).stop for zone in "ab")
+    assert (stop := tree.lead().stop) is not None
+    assert stop.abort
+    assert tree.report("a", failed("a", "a2")).stop
+    assert not tree.lead().stop
