@@ -13,12 +13,6 @@ from tools.lab.federation import LocalFederation
 
 TO_2 = ("--version", "app=2.0")
 
-#: Pauses that would be most of the time of these tests.
-SHORTENED = (
-    "controller.features.rollouts.reconciler.POLL_INTERVAL_S",
-    "souverix.node.work.components.POLL_S",
-)
-
 
 @pytest.fixture
 def federation(tmp_path: Path) -> Iterator[LocalFederation]:
@@ -26,8 +20,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
         pytest.MonkeyPatch.context() as patch,
         LocalFederation(tmp_path / "federation", [TOP], admins=["user:bob"]) as running,
     ):
-        for name in SHORTENED:
-            patch.setitem(CONSTANTS, name, 0.2)
+        patch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
         running.start_all()
         yield running
 

@@ -47,7 +47,7 @@ def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Site
     site.offer("2.0")
     site.await_reports()
     set_door(site, other, "shut")
-    rollout = site.roll_out("two", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
+    rollout = site.roll_out("app", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
     rollout.reaches("TAIL", succeeded=1, deferred=1)
 
     canary.file("bad").touch()
@@ -66,10 +66,10 @@ def test_an_absent_node_gets_the_rollouts_of_both_components_when_it_returns(sit
     site.take_away(absent)
     app = site.roll_out("app", *TO_2)
     app.reaches("TAIL", succeeded=1, deferred=1)
-    modem = site.roll_out("modem", target={"components": {"modem": {"targetVersion": "3.1"}}})
+    modem = site.roll_out("modem", "--version", "modem=3.1")
     for rollout in (modem, app):
         rollout.reaches("TAIL", succeeded=1, deferred=1)
-        assert absent.id in rollout.do("explain")
+        assert absent.id in rollout.do("status")
 
     absent.start()
     for rollout in (modem, app):
@@ -85,50 +85,45 @@ def test_a_node_that_failed_is_named_and_tried_again_when_asked(site: Site) -> N
     (unlucky.directory / "outage").touch()
     site.offer("2.0")
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2)
+    rollout = site.roll_out("app", *TO_2, "--max-failures", "1")
     rollout.reaches("COMPLETED", succeeded=1, failed=1)
     rollout.explains("SAFE", {unlucky.id: "failed"})
     assert (lucky.runs(), unlucky.runs()) == ("app 2.0", "app 1.0")
 
-    again = site.roll_out("again", *TO_2)
-    again.reaches("COMPLETED", succeeded=1, failed=1)
-    assert unlucky.starts() == ["app 2.0", "app 1.0"] * 2
-
     (unlucky.directory / "outage").unlink()
-    again.do("retry")
-    again.reaches("COMPLETED", succeeded=2)
-    again.explains("SAFE")
-    assert (lucky.starts(), unlucky.starts()[4:]) == (["app 2.0"], ["app 2.0"])
+    rollout.do("retry")
+    rollout.reaches("COMPLETED", succeeded=1, unchanged=1)
+    rollout.explains("SAFE")
+    assert (lucky.starts(), unlucky.starts()) == (["app 2.0"], ["app 2.0", "app 1.0", "app 2.0"])
 
 
 def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
-    plan = ("rollout", "plan", f"{site.domain}/typo", "-o", "json", "--target-version")
-    assert "2.0 of app has no artifact" not in str(site.ctl(*plan, "2.0").json.get("warnings"))
-    assert "2.0.0 of app has no artifact" in str(site.ctl(*plan, "2.0.0").json.get("warnings"))
+    plan = ("create", "policy", f"{site.domain}/typo", "--dry-run", "--version")
+    assert "has no artifact" not in site.ctl(*plan, "2.0").out
+    assert "app 2.0.0 has no artifact" in site.ctl(*plan, "2.0.0").out
 
-    rollout = site.roll_out("typo", "--target-version", "2.0.0")
-    wait_until(lambda: "there is no archive" in rollout.do("explain"), "the node's reason")
+    rollout = site.roll_out("typo", "--version", "app=2.0.0")
+    wait_until(lambda: "there is no archive" in rollout.do("status"), "the node's reason")
     rollout.explains("WAIT", {node.id: "updating"})
     assert (node.runs(), node.starts()) == ("app 1.0", [])
 
 
-def test_an_abort_is_final(site: Site) -> None:
+def test_an_aborted_revision_cannot_be_resumed(site: Site) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
     set_door(site, node, "shut")
-    rollout = site.roll_out("two", *TO_2, *IF_OPEN)
+    rollout = site.roll_out("app", *TO_2, *IF_OPEN)
     rollout.do("abort")
-    for verb in ("resume", "retry"):
-        refusal = site.ctl.run("rollout", verb, rollout.name)
-        assert refusal.code
-        assert "abort" in refusal.err
+    refusal = site.ctl.run("rollout", "resume", rollout.name)
+    assert refusal.code
+    assert "abort" in refusal.err
 
     set_door(site, node, "open")
-    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=1)
+    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=1)
     assert rollout.status()[0] == "ABORTED"
     assert node.starts() == ["app 1.0"]
 
@@ -142,16 +137,16 @@ def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Pat
     node, shop = site.add_node(settings=settings), f"{site.domain}-shop"
     site.ctl("create", "domain", shop, "--parent", site.domain)
     site.await_reports()
-    first = site.roll_out("first", "--action", "run-script first")
+    first = site.run_job("first", "run-script first")
     first.reaches("COMPLETED", succeeded=1)
 
     site.ctl("set", "placement", node.id, "--domain", shop)
-    site.roll_out("second", "--action", "run-script second").reaches("COMPLETED", succeeded=1)
+    site.run_job("second", "run-script second").reaches("COMPLETED", succeeded=1)
     first.reaches("COMPLETED", succeeded=1)
     assert runs.read_text().split() == ["first", "second"]
 
 
-# Layers.
+# Several sources.
 
 
 def test_a_rollout_of_one_value_keeps_the_own_values_and_secrets_of_a_node(
@@ -160,14 +155,15 @@ def test_a_rollout_of_one_value_keeps_the_own_values_and_secrets_of_a_node(
     node = site.add_node()
     site.await_reports()
     (tmp_path / "password").write_text("open sesame")
-    values = ("--config", "town=lisbon", "--config", "level=notice")
+    site.roll_out("app", "--config", "app:level=notice").reaches("COMPLETED", succeeded=1)
+    values = ("--config", "app:town=lisbon")
     site.ctl("set", "desired-state", node.id, *values, f"--secret=password={tmp_path}/password")
     assert apply_desired(site, node) == 0
     own = {"town": "lisbon", "level": "notice", "password": "open sesame"}
     assert node.configuration() == own
     declared = site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"]
 
-    rollout = site.roll_out("quiet", target={"configuration": {"level": "warning"}})
+    rollout = site.roll_out("app", "--config", "app:level=warning")
     rollout.reaches("COMPLETED", succeeded=1)
     assert node.configuration() == own | {"level": "warning"}
     assert site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"] == declared
@@ -176,64 +172,73 @@ def test_a_rollout_of_one_value_keeps_the_own_values_and_secrets_of_a_node(
     assert node.configuration() == own
 
 
-def test_a_fix_in_a_policy_reaches_a_node_after_a_rollout(site: Site) -> None:
-    node, policy = site.add_node(), f"{site.domain}/base"
-    site.offer("2.0")
-    site.offer("2.1")
-    site.ctl("set", "domain", site.domain, "--drift-correction", "correct")
-    site.ctl("create", "policy", policy, "--target-version", "1.0")
+def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(site: Site) -> None:
+    node = site.add_node()
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2)
+    base = site.roll_out("app", "--version", "app=1.0", "--config", "app:password=sesame")
+    base.reaches("COMPLETED", succeeded=1)
+    tuning = site.roll_out("tuning", "--config", "app:expires=300")
+    tuning.reaches("COMPLETED", succeeded=1)
+
+    site.ctl("delete", "policy", base.name)
+    base.reaches("COMPLETED")
+    apply_desired(site, node)
+    assert node.configuration() == {"password": "sesame", "expires": 300}
+    assert len(node.starts()) == 2
+
+
+# Rollbacks.
+
+
+def test_an_undo_does_not_cross_a_release_without_a_way_back(site: Site) -> None:
+    node = site.add_node()
+    site.offer("2.0", "app", "--no-way-back", "it migrates the database")
+    site.adopt()
+    rollout = site.roll_out("app", *TO_2)
     rollout.reaches("COMPLETED", succeeded=1)
-    assert node.runs() == "app 2.0"
 
-    site.ctl("set", "policy", policy, "--target-version", "2.1")
-    node.comes_to("2.1")
-    rollout.reaches("COMPLETED", superseded=1)
-    why = site.ctl("describe", "node", node.id, "--why", "target_version").out
-    assert all(source in why for source in ("base", "two")), why
-
-
-# The way back.
+    rollout.undo().reaches("COMPLETED", blocked=1)
+    assert "it migrates the database" in rollout.do("status")
+    apply_desired(site, node)
+    assert node.starts() == ["app 2.0"]
 
 
 def test_after_an_undo_neither_an_absent_nor_a_new_node_gets_the_undone_version(site: Site) -> None:
     present, absent = site.add_node(), site.add_node()
     site.offer("2.0")
-    site.await_reports()
+    site.adopt()
     site.take_away(absent)
-    rollout = site.roll_out("two", *TO_2)
+    rollout = site.roll_out("app", *TO_2)
     rollout.reaches("TAIL", succeeded=1, deferred=1)
     assert present.runs() == "app 2.0"
     undo = rollout.undo()
-    undo.reaches("COMPLETED", succeeded=1)
+    undo.reaches("COMPLETED", succeeded=1, unchanged=1)
     assert present.runs() == "app 1.0"
 
     absent.start()
     new = site.add_node()
     site.await_reports()
     # Each node has then been at the turn of every rollout.
-    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=3)
+    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=3)
     assert absent.starts() == new.starts() == ["app 1.0"]
-    assert rollout.status()[0] == "ABORTED"
     undo.explains("SAFE")
 
 
-def test_an_undo_leads_to_the_start_whatever_targets_and_rollouts_came_since(site: Site) -> None:
+def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site: Site) -> None:
     node = site.add_node()
     for version in ("1.0", "2.0", "3.0"):
         site.offer(version)
-    site.await_reports()
-    rollout = site.roll_out("newer", *TO_2)
+    site.adopt()
+    rollout = site.roll_out("app", *TO_2)
     rollout.reaches("COMPLETED", succeeded=1)
-    site.ctl("set", "rollout", rollout.name, "--target-version", "3.0")
+    site.ctl("set", "policy", rollout.name, "--version", "app=3.0")
     node.comes_to("3.0")
     rollout.reaches("COMPLETED", succeeded=1)
-    site.roll_out("restart", "--action", "restart app").reaches("COMPLETED", succeeded=1)
+    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=1)
 
-    undo = rollout.undo()
-    undo.reaches("COMPLETED", succeeded=1)
-    undo.explains("SAFE")
+    rollout.do("undo", "--to-revision", rollout.revisions()[-1])
+    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.explains("SAFE")
     assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
 
 
@@ -243,7 +248,7 @@ def test_a_failure_in_the_soak_time_leads_back_to_the_release_that_came_with_the
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2, "--soak-time", "10m")
+    rollout = site.roll_out("app", *TO_2, "--soak-time", "10m")
     rollout.reaches("RUNNING", soaking=1)
     assert node.runs() == "app 2.0"
 
@@ -258,8 +263,8 @@ def test_components_change_in_their_order_and_fall_back_together(site: Site) -> 
     site.offer("2.0", bad="")
     site.offer("2.1", "db")
     site.await_reports()
-    both = {"targetVersion": "2.0", "components": {"db": {"targetVersion": "2.1"}}}
-    rollout = site.roll_out("both", target=both, componentOrder=["db", "app"])
+    order = ("--component-order", "db", "--component-order", "app")
+    rollout = site.roll_out("both", *TO_2, "--version", "db=2.1", *order)
     rollout.reaches("PAUSED", failed=1)
     assert node.starts() == ["db 2.1", "app 2.0", "app 1.0", "db 1.0"]
     assert "app" in rollout.explains("UNSAFE", {node.id: "failed"})[node.id]
@@ -274,7 +279,7 @@ def test_a_command_during_a_failing_update_does_not_install_the_bad_version_agai
     node = site.add_node(check=f"{waiting}; {CHECK}")
     site.offer("2.0", bad="")
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2)
+    rollout = site.roll_out("app", *TO_2)
     node.comes_to("2.0")
     apply_desired(site, node)
     rollout.reaches("PAUSED", failed=1)
@@ -286,7 +291,7 @@ def test_a_component_that_was_degraded_before_takes_a_good_version(site: Site) -
     node = site.add_node(check="echo one of three peers is down; exit 75")
     site.offer("2.0")
     site.await_nodes("health = DEGRADED AND version = 1.0", node)
-    rollout = site.roll_out("two", *TO_2)
+    rollout = site.roll_out("app", *TO_2)
     rollout.reaches("COMPLETED", succeeded=1)
     assert node.starts() == ["app 2.0"]
     site.await_nodes("health = DEGRADED AND version = 2.0", node)
@@ -306,15 +311,15 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
         reply = site.ctl("get", "events", "--domain", site.domain, "--kind", kind, "-o", "json")
         return [each["state"] for each in reversed(reply.json["events"])]
 
-    site.roll_out("two", *TO_2).reaches("COMPLETED", succeeded=1)
+    site.roll_out("app", *TO_2).reaches("COMPLETED", succeeded=1)
 
     @eventually
     def _() -> None:
         assert good() == (["2.0", "1.0"], True)
         assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
 
-    active = ("--filter", "phase = ACTIVE")
-    rollout = site.roll_out("three", "--target-version", "3.0", *active, soakTime="600s")
+    active = ("--condition", "phase = ACTIVE")
+    rollout = site.roll_out("app", "--version", "app=3.0", *active, "--soak-time", "10m")
     rollout.reaches("RUNNING", soaking=1)
     site.await_nodes("phase = UPDATING AND version = 3.0", node)
     site.take_away(node)
@@ -347,7 +352,7 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> 
     site.offer("2.0")
     site.await_reports()
     set_door(site, other, "shut")
-    rollout = site.roll_out("two", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
+    rollout = site.roll_out("app", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
     rollout.reaches("TAIL", succeeded=1, deferred=1)
 
     site.ctl("delete", "artifact", f"{site.domain}/app-2-0", "--force")
@@ -360,12 +365,12 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> 
 
 
 def test_a_node_gets_the_content_of_its_own_component_and_damage_is_repaired(site: Site) -> None:
-    node = site.add_node("till", settings="")
+    node = site.add_node("till")
     for component in ("printer", "till", "weighing"):
         site.offer("2.0", component)
     site.ctl("set", "domain", site.domain, "--drift-correction", "correct")
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2)
+    rollout = site.roll_out("app", "--version", "2.0")
     rollout.reaches("COMPLETED", succeeded=1)
     assert node.runs("till") == "till 2.0"
 
@@ -402,17 +407,18 @@ def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
     first, second = site.add_node(), site.add_node()
     site.offer("2.0")
     site.await_reports()
-    rollout = site.roll_out("two", *TO_2, "--filter", f"id = {first.id}", "--needs-approval")
+    site.ctl("set", "node", first.id, "--tag", "trial")
+    rollout = site.roll_out("app", *TO_2, "--node-tag", "trial", "--needs-approval")
     at_bob = Rollout(Ctl.at(site.federation, TOP.domain, "bob"), rollout.name)
     at_bob.do("approve")
     rollout.reaches("COMPLETED", succeeded=1)
 
-    site.ctl("set", "rollout", rollout.name, "--filter", f"id = {site.domain}-*")
+    site.ctl("set", "policy", rollout.name, "--unset", "node-tag")
     assert site.ctl.run("rollout", "approve", rollout.name).code
-    rollout.reaches("WAITING", succeeded=1, ready=1)
+    rollout.reaches("WAITING", succeeded=1)
     assert (first.starts(), second.starts()) == (["app 2.0"], [])
     at_bob.do("approve")
-    rollout.reaches("COMPLETED", succeeded=2)
+    rollout.reaches("COMPLETED", succeeded=1, unchanged=1)
     assert first.starts() == second.starts() == ["app 2.0"]
 
 
@@ -431,7 +437,7 @@ def test_odd_modes_in_archives_neither_block_updates_nor_give_rights(site: Site)
                 entry.mode, entry.type = mode, tarfile.DIRTYPE if name[-1] == "/" else entry.type
                 packed.addfile(entry)
         site.publish(archive, f"{major}.0")
-        site.roll_out(major, "--target-version", f"{major}.0").reaches("COMPLETED", succeeded=1)
+        site.roll_out("app", "--version", f"app={major}.0").reaches("COMPLETED", succeeded=1)
     assert node.runs() == "app 4.0"
     assert [stat.S_IMODE(node.file(name).stat().st_mode) for name in modes] == [0o755] * 3 + [0o644]
     wait_until(lambda: not (node.directory / "app/releases/2.0").exists(), "2.0 is removed")

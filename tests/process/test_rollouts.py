@@ -101,23 +101,22 @@ def running(tmp_path: Path) -> Iterator[Running]:
 def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(running: Running) -> None:
     top = running.at(TOP)
     running.offer("1.0", "good")
-    waves = ("--wave", f"canary: id = {CANARY}", "--max-failures", "1", "--max-unavailable", "4")
-    top("create", "rollout", ROLLOUT, "--target-version", "1.0", "--soak-time", "100ms", *waves)
+    waves = ("--wave", f"canary: id = {CANARY}", "--max-unavailable", "4")
+    top("create", "policy", ROLLOUT, "--version", "gateway=1.0", "--soak-time", "100ms", *waves)
     wait_until(lambda: set(running.versions(TOP).values()) == {"1.0"}, "version 1.0 everywhere")
     wait_until(partial(running.is_in, "COMPLETED"), "the first rollout to be completed")
 
     running.offer("2.0", "bad")
-    top("set", "rollout", ROLLOUT, "--target-version", "2.0")
+    top("set", "policy", ROLLOUT, "--version", "gateway=2.0")
 
     @eventually
     def _() -> None:
         assert running.is_in("PAUSED")
-        assert "the update of 1 node failed" in running.shown()["reason"]
+        assert "1 of 1 node failed" in running.shown()["reason"]
         assert set(running.versions(TOP).values()) == {"1.0"}
 
     running.offer("3.0", "good")
-    # One place is in use far away, and may stay so.
-    top("set", "rollout", ROLLOUT, "--target-version", "3.0", "--max-failures", "4")
+    top("set", "policy", ROLLOUT, "--version", "gateway=3.0")
     far = [node for node, domain in NODES.items() if domain == FAR]
     wait_until(lambda: "3.0" in map(running.versions(FAR).get, far), "the first node far away")
     running.link.cut()

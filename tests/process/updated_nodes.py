@@ -39,13 +39,18 @@ class Rollout:
 
     ctl: Ctl
     name: str
+    is_job: bool = False
 
     def do(self, verb: str, *options: str) -> str:
-        return self.ctl("rollout", verb, self.name, *options).out
+        return self.ctl("rollout", verb, self.name, *["--job"] * self.is_job, *options).out
 
     def undo(self) -> Rollout:
         self.do("undo")
-        return Rollout(self.ctl, f"{self.name}-undone")
+        return self
+
+    def revisions(self) -> list[str]:
+        """The revision IDs, newest first."""
+        return [each["id"] for each in json.loads(self.do("history", "-o", "json"))["revisions"]]
 
     def status(self) -> tuple[str, dict[str, int]]:
         """The state, and the numbers of nodes in all waves."""
@@ -66,7 +71,7 @@ class Rollout:
         """Waits for the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
 
         def check() -> dict[str, str]:
-            shown = json.loads(self.do("explain", "-o", "json"))
+            shown = json.loads(self.do("status", "-o", "json"))
             found = shown.get("nodes", [])
             states = {each["node"]: each["state"] for each in found}
             assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
@@ -125,18 +130,19 @@ class Site:
     domain: str
     ctl: Ctl
     nodes: list[Node] = field(default_factory=list)
+    policies: set[str] = field(default_factory=set)
 
     def add_node(
         self,
         *components: str,
         check: str = CHECK,
-        settings: str | None = None,
+        settings: str = "",
         updater: str = "files",
     ) -> Node:
         """Starts a machine that came with version 1.0 of its components, by default `app`."""
         node = Node(self.federation, f"{self.domain}-{len(self.nodes) + 1}")
-        text = 'component_type = "app"\n' if settings is None else settings
-        for component in components or ("app",):
+        text, components = settings, components or ("app",)
+        for component in components:
             directory = node.directory / component
             (directory / "releases/1.0").mkdir(parents=True)
             (directory / "releases/1.0/what").write_text(f"{component} 1.0")
@@ -155,7 +161,9 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
 """
         (node.directory / "node.toml").write_text(text)
         (node.directory / "starts").touch()
-        self.ctl("create", "node", node.id, "--domain", self.domain)
+        self.ctl(
+            "create", "node", node.id, "--domain", self.domain, "--component-type", components[0]
+        )
         self.nodes.append(node)
         node.start()
         return node
@@ -190,12 +198,22 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
             *("--payload", payload, *options),
         )
 
-    def roll_out(self, name: str, *options: str, **spec: object) -> Rollout:
-        """Creates a rollout with a short soak time, from options and from fields of its spec."""
-        file = self.federation.directory / f"{self.domain}.json"
-        file.write_text(json.dumps({"spec": {"soakTime": "0.2s", **spec}}))
-        self.ctl("create", "rollout", f"{self.domain}/{name}", "-f", str(file), *options)
-        return Rollout(self.ctl, f"{self.domain}/{name}")
+    def roll_out(self, policy: str, *options: str) -> Rollout:
+        """Creates or edits a staged policy. The soak time is short unless `options` set it."""
+        verb = "set" if policy in self.policies else "create"
+        self.ctl(verb, "policy", f"{self.domain}/{policy}", "--soak-time", "200ms", *options)
+        self.policies.add(policy)
+        return Rollout(self.ctl, f"{self.domain}/{policy}")
+
+    def adopt(self) -> None:
+        """Declares the preinstalled version in the policy `app`, so that later revisions have a rollback target."""
+        self.await_reports()
+        self.roll_out("app", "--version", "app=1.0").reaches("COMPLETED", unchanged=len(self.nodes))
+
+    def run_job(self, job: str, action: str) -> Rollout:
+        name = f"{self.domain}/{job}"
+        self.ctl("create", "job", name, "--action", action, "--soak-time", "200ms")
+        return Rollout(self.ctl, name, is_job=True)
 
 
 @contextmanager

@@ -24,12 +24,14 @@ def test_packages_that_belong_together_fall_back_and_are_undone_together(site: S
         machine.run("sh", "-ec", PACKAGES)
         updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
         node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
-        site.await_reports()
-        good = site.roll_out("good", *TO_2)
+        site.adopt()
+        good = site.roll_out("app", *TO_2)
         good.reaches("COMPLETED", succeeded=1)
         assert installed() == ["2.0", "2.0"]
-        site.roll_out("bad", "--version", "app=3.0").reaches("PAUSED", failed=1)
+        site.roll_out("app", "--version", "app=3.0").reaches("PAUSED", failed=1)
         assert installed() == ["2.0", "2.0"]
-        good.undo().reaches("COMPLETED", succeeded=1)
+        good.undo().reaches("COMPLETED", unchanged=1)
+        good.do("undo", "--to-revision", good.revisions()[-1])
+        good.reaches("COMPLETED", succeeded=1)
         assert installed() == ["1.0", "1.0"]
         node.stop()

@@ -1,154 +1,213 @@
-"""Real Redis in two zones: a good release, one that dies, and the way back. `redis-cli` says what the nodes run."""
+"""Real Redis in two zones, managed only by editing one file and applying it.
+
+After every step, `diff`, `rollout status` and the running servers must agree.
+"""
 
 from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
+from souverix.cli.exit_codes import ExitCode
 from tests.conftest import find_program
-from tests.process.ctl import Ctl
+from tests.process.ctl import Ctl, Printed
 from tests.process.updated_nodes import TOP, Rollout, pack
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = pytest.mark.timeout(600)
 
 NEAR, FAR = "zone-near", "zone-far"
-NODES = {"canary": NEAR, "near-1": NEAR, "far-1": FAR, "far-2": FAR}
 
-#: How long a release runs. It outlasts the test, and does not stay for ever if the test is killed.
-LIFETIME_S = 500
-
-RESTART = """\
-{cli} -s redis.sock shutdown nosave
-while {cli} -s redis.sock ping; do sleep 0.1; done
-setsid sh current/run {server} > redis.log 2>&1 < /dev/null &
+FLEET_FILE = """\
+owner: cache-team
+---
+policy:
+  name: global/redis
+  spec:
+    components:
+      redis:
+        updater: files
+        targetVersion: "1.0"
+        configuration:
+          password: !secret leaked
+    strategy:
+      waves: [{name: canary, nodeFilter: id = canary}]
+      maxUnavailable: 2
+      soakTime: 1s
+      onFailure: abort
 """
 
+MANIFEST = """\
+component = "redis"
+updater = "files"
+[environment]
+RESTART = "sh current/restart"
+CHECK = "{cli} -s redis.sock ping"
+[files."redis.conf"]
+template = "redis.conf.j2"
+"""
 
-def release(version: str) -> dict[str, str]:
-    """Returns the files of a release. Its Redis has the version as the name of its database."""
-    return {
-        "redis.conf": f'port 0\nunixsocket redis.sock\nsave ""\ndbfilename {version}\n',
-        "run": f'exec timeout -s KILL {LIFETIME_S} "$1" current/redis.conf\n',
-    }
+#: The timeout stops a server that a killed test has left behind.
+RESTART = """\
+[ ! -e redis.pid ] || kill "$(cat redis.pid)"
+while {cli} -s redis.sock ping; do sleep 0.1; done
+setsid timeout -s KILL 700 {server} config/redis.conf > redis.log 2>&1 < /dev/null &
+"""
+
+TEMPLATE = """\
+port 0
+unixsocket redis.sock
+pidfile redis.pid
+save ""
+requirepass {{ values.password }}
+"""
 
 
 @dataclass
 class Fleet:
     federation: LocalFederation
-    #: The link of the far zone to the top.
+    #: The link between the far zone and the root.
     link: LinkProxy
-    cli: Path
+    nodes: list[str] = field(default_factory=list)
 
     @property
-    def top(self) -> Ctl:
+    def ctl(self) -> Ctl:
         return Ctl.at(self.federation, TOP.domain)
 
-    def start_node(self, node: str, server: Path) -> None:
-        """Starts a machine that came with version 1.0, for which there is no artifact."""
-        directory = self.federation.directory / node
-        (directory / "releases/1.0").mkdir(parents=True)
-        (directory / "current").symlink_to("releases/1.0")
-        for name, text in release("1.0").items():
-            (directory / "current" / name).write_text(text)
-        (directory / "restart").write_text(RESTART.format(cli=self.cli, server=server))
-        subprocess.run(["sh", "restart"], cwd=directory, check=True, capture_output=True)
-        (directory / "node.toml").write_text(
-            f"""\
-[components.redis]
-updater = "files"
-environment = {{ DIRECTORY = "{directory}", RESTART = "sh restart", CHECK = "{self.cli} -s redis.sock ping" }}
-inspect_interval_s = 1
-healthy_s = 0.5
-"""
-        )
-        self.federation.start_agent(NODES[node], node, "--config", str(directory / "node.toml"))
+    @property
+    def file(self) -> Path:
+        return self.federation.directory / "fleet.yaml"
 
-    def ask(self, node: str, *command: str) -> list[str]:
-        """Returns the words of the answer of a node's Redis; none if it is down."""
+    def add_node(self, node: str, zone: str) -> None:
+        directory = self.federation.directory / node
+        directory.mkdir()
+        (directory / "node.toml").write_text(
+            f"[applications]\nupdaters = ['files']\ndirectory = '{directory}'\nhealthy_s = 0.5\nstart_timeout_s = 10"
+        )
+        self.federation.start_agent(zone, node, "--config", str(directory / "node.toml"))
+        self.nodes.append(node)
+        query = ("get", "nodes", "--filter", "mode = LIVE AND health = OK", "-o", "name")
+        wait_until(lambda: node in self.ctl(*query).out, f"the first report of {node}")
+
+    def publish(self, version: str, extra_setting: str = "") -> None:
+        """Publishes a release whose database file is named after its version."""
+        programs = {"cli": find_program("redis-cli"), "server": find_program("redis-server")}
+        files = {
+            "souverix.toml": MANIFEST.format(**programs),
+            "restart": RESTART.format(**programs),
+            "redis.conf.j2": f"{TEMPLATE}dbfilename {version}\n{extra_setting}\n",
+        }
+        archive = pack(self.federation.directory / "redis.tar", files)
+        content = ("--component", "redis", "--component-version", version, "--payload", archive)
+        self.ctl("create", "artifact", f"global/redis-{version[0]}", "--kind", "files", *content)
+
+    def edit(self, old: str, new: str) -> Printed:
+        self.file.write_text(self.file.read_text().replace(old, new))
+        return self.apply()
+
+    def apply(self) -> Printed:
+        if "!secret" in self.file.read_text():
+            self.ctl("create", "secrets", "-f", self.file)
+        return self.ctl("apply", "--prune", "--yes", "-f", self.file)
+
+    def diff(self, code: int = ExitCode.OK) -> str:
+        return self.ctl("diff", "--prune", "-f", self.file, code=code).out
+
+    def versions(self, password: str) -> list[str]:
+        """Returns the version of each server, or an empty string if it is down or rejects the password."""
+        replies = (self.ask(node, password, "CONFIG", "GET", "dbfilename") for node in self.nodes)
+        return [words[1] if words[:1] == ["dbfilename"] else "" for words in replies]
+
+    def ask(self, node: str, password: str, *command: str) -> list[str]:
         return subprocess.run(
-            [self.cli, "-s", "redis.sock", *command],
+            [find_program("redis-cli"), "-s", "redis/redis.sock", "-a", password, *command],
             cwd=self.federation.directory / node, capture_output=True, text=True, check=False,
         ).stdout.split()  # fmt: skip
 
-    def versions(self) -> list[str]:
-        """What the Redis of each node says that it is."""
-        return ["".join(self.ask(node, "CONFIG", "GET", "dbfilename")[1:]) for node in NODES]
-
-    def reported(self, version: str) -> set[str]:
-        """The nodes that are healthy with a version, as the top knows them."""
-        wanted = f"version = {version} AND health = OK"
-        found = self.top("get", "nodes", "--subtree", "--filter", wanted, "-o", "json").json
-        return {node["id"] for node in found.get("nodes", [])}
-
-    def roll_out(self, version: str, soak_time: str) -> Rollout:
-        name = f"{TOP.domain}/redis-{version.replace('.', '-')}"
-        archive = pack(self.federation.directory / "redis.tar", release(version))
-        content = ("--component", "redis", "--component-version", version, "--payload", archive)
-        self.top("create", "artifact", name, "--kind", "files", *content)
-        terms = ("--soak-time", soak_time, "--wave", "canary: id = canary")
-        self.top("create", "rollout", name, "--version", f"app={version}", *terms)
-        return Rollout(self.top, name)
+    def process_ids(self) -> list[str]:
+        return [
+            (self.federation.directory / node / "redis/redis.pid").read_text()
+            for node in self.nodes
+        ]
 
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    server, cli = find_program("redis-server"), find_program("redis-cli")
     plans = [TOP, *(DomainPlan(zone, TOP.domain, log="sqlite") for zone in (NEAR, FAR))]
     federation = LocalFederation(tmp_path, plans)
     with LinkProxy(federation.address(TOP.domain)) as link:
         federation.parent_addresses[federation.plan(FAR).controller] = [link.endpoint]
-        found = Fleet(federation, link, cli)
+        fleet = Fleet(federation, link)
         try:
             with federation:
                 federation.start_all()
-                for node in NODES:
-                    found.start_node(node, server)
-                wait_until(lambda: found.reported("1.0") == set(NODES), "all nodes at the top")
-                yield found
+                fleet.publish("1.0")
+                fleet.publish("2.0")
+                fleet.publish("3.0", "maxmemory-policy misspelled")
+                for node, zone in (("canary", NEAR), ("near-1", NEAR), ("far-1", FAR)):
+                    fleet.add_node(node, zone)
+                yield fleet
         finally:
-            for socket in tmp_path.glob("*/redis.sock"):
-                found.ask(socket.parent.name, "shutdown", "nosave")
+            for node in fleet.nodes:
+                for password in ("leaked", "fresh"):
+                    fleet.ask(node, password, "shutdown", "nosave")
 
 
-def test_the_status_agrees_with_redis_through_a_cut_a_release_that_dies_and_an_undo(
-    fleet: Fleet,
-) -> None:
-    assert fleet.versions() == ["1.0"] * 4
+def test_redis_follows_its_file(fleet: Fleet) -> None:
+    rollout = Rollout(fleet.ctl, "global/redis")
+    fleet.file.write_text(FLEET_FILE)
+    assert "plan: updates 3 nodes" in fleet.apply().out
+    rollout.reaches("COMPLETED", succeeded=3)
+    assert (fleet.versions("leaked"), fleet.diff()) == (["1.0"] * 3, "")
+
+    # A new version and a new password, while one zone is disconnected.
     fleet.link.cut()
-    good = fleet.roll_out("2.0", soak_time="1s")
-    good.reaches("TAIL", succeeded=2, deferred=2)
-    assert fleet.versions() == ["2.0", "2.0", "1.0", "1.0"]
-    assert FAR in good.do("status")
-    good.explains("UNKNOWN", {"far-1": "deferred", "far-2": "deferred"})
+    fleet.edit('"1.0"', '"2.0"')
+    rollout.reaches("TAIL", succeeded=2, deferred=1)
+    rollout.explains("UNKNOWN", {"far-1": "deferred"})
+    assert fleet.versions("leaked") == ["2.0", "2.0", "1.0"]
+    assert "is TAIL" in fleet.diff()
+
+    ciphertext = fleet.file.read_text().partition("password: ")[2].splitlines()[0]
+    fleet.edit(ciphertext, "!secret fresh")
+    rollout.reaches("TAIL", succeeded=2, deferred=1)
+    assert fleet.versions("leaked") == ["", "", "1.0"]
+    assert "is TAIL" in fleet.diff()
 
     fleet.link.heal()
-    good.reaches("COMPLETED", succeeded=4)
-    assert fleet.versions() == ["2.0"] * 4
-    good.explains("SAFE")
+    rollout.reaches("COMPLETED", succeeded=3)
+    rollout.explains("SAFE")
+    assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
 
-    others = list(NODES)[1:]
-    for node in others:
-        assert fleet.ask(node, "SET", "restarted", "no") == ["OK"]
-    dying = fleet.roll_out("3.0", soak_time="5m")
-    dying.reaches("RUNNING", soaking=1, ready=3)
-    assert fleet.versions() == ["3.0", "2.0", "2.0", "2.0"]
-    fleet.ask("canary", "shutdown", "nosave")
-    dying.reaches("PAUSED", failed=1, ready=3)
-    assert fleet.versions() == ["2.0"] * 4
-    assert [fleet.ask(node, "GET", "restarted") for node in others] == [["no"]] * 3
-    dying.explains("UNSAFE", {"canary": "failed"} | dict.fromkeys(others, "ready"))
+    # A bad release is rolled back automatically, and reaches only the canary.
+    others = fleet.process_ids()[1:]
+    fleet.edit('"2.0"', '"3.0"')
+    rollout.reaches("ABORTED", succeeded=2, unchanged=1)
+    assert (fleet.versions("fresh"), fleet.process_ids()[1:]) == (["2.0"] * 3, others)
+    assert "degraded" in fleet.diff()
 
-    dying.do("abort")
-    undo = good.undo()
-    undo.reaches("COMPLETED", succeeded=4)
-    assert fleet.versions() == ["1.0"] * 4
-    undo.explains("SAFE")
-    wait_until(lambda: fleet.reported("1.0") == set(NODES), "version 1.0 at the top")
+    # Neither the revert nor a rename restarts a server.
+    running = fleet.process_ids()
+    assert "plan: updates no node" in fleet.edit('"3.0"', '"2.0"').out
+    rollout.reaches("COMPLETED", unchanged=3)
+    assert (fleet.process_ids(), fleet.diff()) == (running, "")
+
+    renamed = Rollout(fleet.ctl, "global/cache")
+    assert "waiting to prune" in fleet.edit("global/redis", "global/cache").out
+    renamed.reaches("COMPLETED", unchanged=3)
+    fleet.apply()
+    rollout.reaches("COMPLETED")
+    assert (fleet.process_ids(), fleet.diff()) == (running, "")
+
+    # A new node starts with the current version and password.
+    fleet.add_node("far-2", FAR)
+    wait_until(lambda: fleet.versions("fresh") == ["2.0"] * 4, "Redis on the new node")
+    renamed.reaches("COMPLETED", unchanged=4)
+    assert (fleet.versions("leaked"), fleet.diff()) == ([""] * 4, "")

@@ -110,8 +110,8 @@ POLICIES.add_describe()
 POLICIES.add_create("--version sip=2.1.0 --config sip:stir.mode=enforce")
 POLICIES.add_set(
     "--version sip=2.1.1 --wave 10%",
-    "\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones reach the"
-    " nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.",
+    "\n\nAn option of the rollout strategy, such as --wave, makes the policy staged: this edit and all later ones"
+    " reach the nodes in waves. `--unset strategy` removes the strategy, and --dry-run shows the plan.",
 )
 POLICIES.add_delete("Policies of the domains above and below still apply.")
 add_edit(POLICIES)

@@ -197,7 +197,7 @@ _add_action("resume", "resumed", "Continue a paused rollout, accepting its failu
 _add_action(
     "retry",
     "retried",
-    "Start again from the canary, and retry the failed nodes. For a policy, this creates a revision with the same content.",
+    "Start again from the canary, and retry the failed nodes. For a policy, this creates a new revision.",
 )
 _add_action(
     "abort",

@@ -1,0 +1,256 @@
+"""Policies decide what nodes run, and rollouts only decide when. These tests edit one file and apply it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import yaml
+
+from souverix.cli.exit_codes import ExitCode
+from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
+from tests.fleet.node_config import config_file, config_of
+from tests.fleet.runtime import Host, Output
+
+SOAK_TIME_S = 10
+STRATEGY = {"waves": [{"name": "canary", "nodeFilter": "id = n1"}], "soakTime": f"{SOAK_TIME_S}s"}
+
+
+class Repository:
+    """A file that owns one staged policy for the component `app`."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.fleet, self.ctl = fleet, fleet.root.ctl
+        self.file = fleet.directory / "fleet.yaml"
+
+    def commit(self, configuration: dict[str, Any], name: str = "sip", **spec: Any) -> None:
+        spec = {
+            "components": {"app": {"configuration": configuration}},
+            "strategy": STRATEGY,
+        } | spec
+        policy = {"policy": {"name": f"global/{name}", "spec": spec}}
+        self.file.write_text(yaml.safe_dump_all([{"owner": "voice"}, policy]))
+
+    def replace(self, old: str, new: str) -> None:
+        self.file.write_text(self.file.read_text().replace(old, new))
+
+    def diff(self, code: int = ExitCode.DIFFERENT) -> str:
+        return self.ctl("diff --prune -f", self.file, code=code).out
+
+    def apply(self, code: int = ExitCode.OK) -> Output:
+        return self.ctl("apply --prune --yes -f", self.file, code=code)
+
+    def roll_out(self, name: str = "sip") -> None:
+        self.apply()
+        self.await_completion(name)
+
+    def await_completion(self, name: str = "sip") -> None:
+        self.fleet.advance(seconds=4 * SOAK_TIME_S)
+        assert "COMPLETED" in self.ctl(f"rollout status global/{name}").out
+
+    def revisions(self) -> list[str]:
+        return [
+            each["id"] for each in self.ctl("rollout history global/sip -o json").json["revisions"]
+        ]
+
+
+@pytest.fixture
+def nodes(fleet: Fleet) -> list[Host]:
+    return [fleet.add_node("n1"), fleet.add_node("n2")]
+
+
+@pytest.fixture
+def repository(fleet: Fleet, nodes: list[Host]) -> Repository:
+    """A repository whose first revision runs on the canary n1 and on n2."""
+    repository = Repository(fleet)
+    repository.commit({"expires": 600})
+    repository.roll_out()
+    return repository
+
+
+def expiries(nodes: list[Host]) -> list[int]:
+    return [config_of(node)["expires"] for node in nodes]
+
+
+def write_times(nodes: list[Host]) -> list[int]:
+    return [config_file(node).stat().st_mtime_ns for node in nodes]
+
+
+def test_a_late_node_and_the_export_have_the_rotated_password(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    for password in ("leaked", "fresh"):
+        repository.commit({"password": "PASSWORD"})
+        repository.replace("PASSWORD", f"!secret {password}")
+        repository.ctl("create secrets -f", repository.file)
+        repository.roll_out()
+
+    nodes.append(fleet.add_node("late"))
+    fleet.advance(seconds=5)
+    assert [config_of(node) for node in nodes] == [{"password": "fresh"}] * 3
+
+    repository.ctl("export", fleet.directory / "export")
+    exported = yaml.safe_load((fleet.directory / "export/global/policies/sip.yaml").read_text())
+    _, committed = yaml.safe_load_all(repository.file.read_text())
+    assert exported["policy"]["spec"] == committed["policy"]["spec"]
+    assert repository.diff(ExitCode.OK) == ""
+
+
+def test_diff_plans_the_revert_of_a_manual_change(
+    repository: Repository, nodes: list[Host]
+) -> None:
+    changed = repository.ctl("set policy global/sip --config app:expires=300")
+    assert "the files of voice own this policy" in changed.err
+    assert "COMPLETED" in repository.ctl("rollout status global/sip --watch").out
+    assert expiries(nodes) == [300, 300]
+
+    assert repository.diff().splitlines() == [
+        "~ policy global/sip",
+        "    spec.components.app.configuration.expires: 300 → 600",
+        "    plan: updates 2 nodes in about 20m",
+        "      wave 1 (canary): 1 node",
+        "      wave 2: 1 node",
+    ]
+    assert "the files of voice own this policy" in repository.ctl("rollout undo global/sip").err
+    repository.await_completion()
+    assert expiries(nodes) == [600, 600]
+    assert repository.diff(ExitCode.OK) == ""
+
+
+def test_a_revert_removes_the_fields_that_the_commit_added(
+    repository: Repository, nodes: list[Host]
+) -> None:
+    repository.commit({"expires": 600, "debug": True}, enforced=True)
+    repository.roll_out()
+    assert config_of(nodes[1])["debug"]
+
+    repository.commit({"expires": 600})
+    assert "spec.enforced: true → none" in repository.diff()
+    repository.roll_out()
+    assert "enforced" not in repository.ctl("get policy global/sip -o yaml").out
+    assert config_of(nodes[1]) == {"expires": 600}
+
+
+def test_an_edit_during_a_rollout_starts_with_the_canary(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    for expires in (300, 200):
+        repository.commit({"expires": expires})
+        repository.apply()
+        fleet.advance(seconds=SOAK_TIME_S - 2)
+        assert expiries(nodes) == [expires, 600]
+        assert repository.ctl("rollout status global/sip -o json").json["advice"] == "ADVICE_WAIT"
+        assert "is RUNNING" in repository.diff(ExitCode.OK)
+    repository.await_completion()
+    assert expiries(nodes) == [200, 200]
+
+
+def test_a_percentage_that_selects_no_node_still_has_a_canary(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    repository.commit({"expires": 300}, strategy=STRATEGY | {"waves": [{"percent": 1}]})
+    assert "wave 1: 1 node" in repository.apply().out
+    fleet.advance(seconds=SOAK_TIME_S - 2)
+    assert sorted(expiries(nodes)) == [300, 600]
+    repository.await_completion()
+
+
+def test_apply_does_not_restart_an_aborted_rollout(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    repository.commit({"expires": 300})
+    repository.apply()
+    fleet.advance(seconds=5)
+    assert expiries(nodes) == [300, 600]
+    repository.ctl("rollout abort global/sip")
+    assert "ABORTED" in repository.ctl("rollout status global/sip --watch").out
+    assert expiries(nodes) == [600, 600]
+
+    assert "policy global/sip: degraded" in repository.apply().out
+    assert "(degraded)" in repository.ctl("get policies").out
+    assert len(repository.revisions()) == 2
+
+    repository.ctl("rollout retry global/sip")
+    repository.await_completion()
+    assert expiries(nodes) == [300, 300]
+
+
+def test_a_rename_waits_for_a_disconnected_zone_and_restarts_nothing(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    zone = fleet.add_controller("zone")
+    nodes.append(fleet.add_node("far", zone))
+    repository.await_completion()
+    before = write_times(nodes)
+    fleet.partition(zone)
+
+    repository.replace("global/sip", "global/registrar")
+    for _ in range(2):
+        assert "waiting to prune until global/registrar is complete" in repository.apply().err
+        fleet.advance(seconds=4 * SOAK_TIME_S)
+    assert "waiting to prune" in repository.diff()
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    repository.roll_out("registrar")
+    assert repository.ctl("get policies -o name").out == "domains/global/policies/registrar\n"
+    assert repository.diff(ExitCode.OK) == ""
+    assert write_times(nodes) == before
+
+
+def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(fleet: Fleet) -> None:
+    repository = Repository(fleet)
+    repository.commit({"expires": 600}, strategy=None)
+    repository.apply()
+    repository.ctl("create policy global/taken --config app:expires=1")
+    repository.ctl("label policy global/taken souverix/owner=others")
+
+    repository.replace("global/sip", "global/taken")
+    assert "waiting to prune" in repository.apply(ExitCode.FAILED).err
+    repository.replace("global/taken", "global/registrar")
+    assert "2 changes made" in repository.apply().err
+    assert repository.diff(ExitCode.OK) == ""
+
+
+def test_a_deleted_policy_leaves_its_component_as_it_is(
+    repository: Repository, nodes: list[Host]
+) -> None:
+    repository.commit({"expires": 300, "realm": "voice"})
+    repository.roll_out()
+    before = write_times(nodes)
+    repository.ctl("delete policy global/sip")
+    repository.await_completion()
+    assert write_times(nodes) == before
+    assert "(deleted)" in repository.ctl("rollout history global/sip").out
+
+
+def test_an_invalid_policy_is_rejected_before_anything_changes(fleet: Fleet) -> None:
+    repository = Repository(fleet)
+    repository.commit({"expires": 600}, strategy={"onFailure": "ignore"})
+    repository.replace("owner: voice", "owner: voice\n---\nnode: {name: n1, domain: global}")
+    error = repository.apply(ExitCode.USAGE).err
+    assert "policy global/sip is invalid" in error
+    assert "spec.strategy.on_failure" in error
+    assert fleet.root.node_ids() == []
+
+
+def test_a_viewer_gets_the_diff_without_a_plan(fleet: Fleet) -> None:
+    repository = Repository(fleet)
+    repository.commit({"expires": 600})
+    viewer = fleet.add_user("vera", "viewer")
+    assert (
+        "plan: unknown"
+        in repository.ctl("diff -f", repository.file, user=viewer, code=ExitCode.DIFFERENT).out
+    )
+
+
+def test_options_edit_and_remove_the_strategy(fleet: Fleet) -> None:
+    def strategy() -> Any:
+        return ctl("get policy global/sip -o json").json["policy"]["spec"].get("strategy")
+
+    ctl = fleet.root.ctl
+    ctl("create policy global/sip --version sip=1.0 --wave 10% --on-failure abort")
+    ctl("set policy global/sip --max-unavailable 3 --unset on-failure")
+    assert strategy() == {"waves": [{"percent": 10}], "maxUnavailable": 3}
+    ctl("set policy global/sip --unset strategy")
+    assert strategy() is None
