@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts, effective_ms
-from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.twin.compliance import is_policy, sources_of, sources_of_files
 from controller.fleet.twin.configuration_drift import FieldDifference
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, POLICY_FIELD
 from controller.fleet.twin.effective import GovernedField, policy_to_follow
+from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import drift_pb2
 
 
@@ -31,7 +31,7 @@ def onset_of(facts: Facts, subject: str, drift: NodeDrift) -> Onset:
     for field, steps in effective.steps.items():
         if field == GovernedField(CONFIGURATION_FIELD):
             paths = [e.detail.path for e in drift.objects if isinstance(e.detail, FieldDifference)]
-            by_key = steps_by_key(steps) if paths and len(steps) > 1 else {}
+            by_key = contributions_by_key(steps) if paths and len(steps) > 1 else {}
             deciding |= {by_key.get(path, steps[-1]).source for path in paths}
         elif str(field) in differing:
             # Nodes report only the hash of another component's configuration, so any of its keys may differ.

@@ -1,8 +1,7 @@
-"""Sends nodes their desired state without a command, where their domain corrects drift.
+"""Sends nodes their assigned state without a command, for drift correction and for staged policies.
 
-A node gets it when its link is unlocked, and whenever it changes. While the node must not be changed, it gets none. The
-content is composed in `controller/fleet/command/desired_state.py`. Successions of pins are sent at the same times, in
-every domain.
+A node gets its state when its link is unlocked, and whenever the state changes.
+`controller/fleet/command/desired_state.py` builds the content. Successions of pinned keys are sent at the same times.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ import asyncio
 from collections.abc import Iterator
 
 from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import successions_along
 from controller.nodelink.link import Link
@@ -30,18 +30,14 @@ from federation.events.aspects import (
     ARTIFACT_VERDICT,
     AUTHORITY,
     DESIRED_STATE,
-    DESIRED_STATE_RANKS,
     DOMAIN_SPEC,
     EXISTENCE,
     INVENTORY,
     LIFECYCLE,
-    NODE_ATTEMPTS,
+    NODE_ASSIGNMENT,
     NODE_SPEC,
-    POLICY,
-    POLICY_RANKS,
+    PLACEMENT,
     RELEASE_CLAIM,
-    ROLLOUT,
-    ROLLOUT_ORDER,
     SUPPLY_POLICY,
     WRAPPED_SECRET_KEY,
 )
@@ -53,17 +49,16 @@ from souverix.trust.secret_messages import desired_state_digest
 MAX_WAIT_S = 600.0
 
 #: Aspects of a node that affect what it is sent.
-_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ATTEMPTS, DESIRED_STATE_RANKS)
+_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT)
 
-#: Aspects that affect the nodes of a domain and of all domains below it. A timestamp cap can make
-#: another policy win.
+#: Aspects that affect the nodes of a domain and of all domains below it.
 _DOMAIN_ASPECTS = (
-    POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
-    AUTHORITY, ROLLOUT, ROLLOUT_ORDER, RELEASE_CLAIM, POLICY_RANKS, WRAPPED_SECRET_KEY,
+    *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION, AUTHORITY, RELEASE_CLAIM,
+    WRAPPED_SECRET_KEY,
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.
-_DELETABLE = ("policies/", "artifacts/", "rollouts/")
+_DELETABLE = ("policies/", "artifacts/")
 
 
 class DriftCorrector:

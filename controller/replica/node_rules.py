@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
+from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
-from controller.fleet.layers.modes import with_mode
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -186,7 +186,7 @@ def declare_desired(
 ) -> None:
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
-    desired = with_mode(apply_update_mask(mask, current, change), current)
+    desired = apply_update_mask(mask, current, change)
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else current
     desired.config_hash = hashed.config_hash
@@ -222,7 +222,7 @@ def draft_node(
     spec: node_pb2.NodeSpec,
     desired: node_pb2.DesiredState | None,
 ) -> None:
-    """Drafts a new node: existence, first placement, description, desired state and lifecycle, in this order.
+    """Drafts a new node: existence, first placement, description, desired state, assignment and lifecycle.
 
     Raises `AlreadyExists` if the id was ever used.
     """
@@ -237,16 +237,17 @@ def draft_node(
             next_step=NEW_ID,
         )
     now = timestamp(proposal.wall_ms)
-    context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-    context.write(
-        domain,
-        subject,
-        PLACEMENT,
-        facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
-    )
-    context.write(domain, subject, NODE_SPEC, spec)
-    if desired is not None:
-        context.write(domain, subject, DESIRED_STATE, with_mode(desired, node_pb2.DesiredState()))
+    with reassigning(proposal, domain, subject, context.principal, context.unconfirmed):
+        context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+        context.write(
+            domain,
+            subject,
+            PLACEMENT,
+            facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
+        )
+        context.write(domain, subject, NODE_SPEC, spec)
+        if desired is not None:
+            context.write(domain, subject, DESIRED_STATE, desired)
     context.write(
         domain,
         subject,

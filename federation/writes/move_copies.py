@@ -7,7 +7,7 @@ coordinator copies until they have confirmed its end. A late copy is concurrent 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
@@ -37,6 +37,7 @@ from federation.writes.node_chains import Winners
 from federation.writes.placement import carry, is_outranked, move_node, seen_in
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
+from souverix.internal.v1.assignment_pb2 import NodeAssignment
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, move_pb2
 
@@ -92,15 +93,31 @@ def nodes_left(facts: Winners, move: DomainMove, subjects: Iterable[str]) -> lis
     ]
 
 
-def move_nodes(proposal: Proposal, move: DomainMove, subjects: Sequence[str]) -> Sequence[str]:
-    """Drafts the moves of nodes, at least of one, and returns the rest. Raises `WrongState` like `move_node`."""
+def move_nodes(
+    proposal: Proposal,
+    move: DomainMove,
+    subjects: Sequence[str],
+    reassign: Callable[[Proposal, str, str, str], NodeAssignment | None],
+) -> Sequence[str]:
+    """Drafts the move of at least one node, and returns the remaining nodes. Raises `WrongState` like `move_node`.
+
+    `reassign` takes a node, the source and the successor, and returns the `assignment` for `move_node`.
+    """
     reason = f"{move.source} has moved below {move.parent}"
     for done, subject in enumerate(subjects):
         if done and proposal.size > NODES_BYTES:
             return subjects[done:]
         if nodes_left(proposal, move, [subject]):
             source, target = move.source, move.successor
-            move_node(proposal, subject, source, target, principal=move.principal, reason=reason)
+            move_node(
+                proposal,
+                subject,
+                source,
+                target,
+                principal=move.principal,
+                reason=reason,
+                assignment=reassign(proposal, subject, source, target),
+            )
             _end_link(proposal, move, subject)
     return ()
 

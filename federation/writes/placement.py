@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import DECLARED, NODE_ATTEMPTS, PLACEMENT
+from federation.events.aspects import DECLARED, NODE_ASSIGNMENT, PLACEMENT
 from federation.events.causality import Context, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -35,7 +35,7 @@ from federation.state.moves import ended_move, is_in_time
 from federation.state.state import State
 from federation.writes.node_chains import chain_id_of, chains_of
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 
 #: Aspects that move with the node. Its placement is written anew.
 CARRIED_ASPECTS = tuple(
@@ -74,10 +74,11 @@ def move_node(
     request_digest: bytes = b"",
     unconfirmed: bool = False,
     reason: str = "",
+    assignment: assignment_pb2.NodeAssignment | None = None,
 ) -> facts_pb2.Placement:
     """Drafts a move at the common ancestor and returns the new placement. Raises `NotFound` if the node has none in the
     old domain, and `WrongState` while events of that domain wait to take effect here, or if the new domain has another
-    node with its id.
+    node with its id. `assignment`, if given, is written in the new domain instead of a copy of the old assignment.
     """
     present = proposal.winner(Key(old_domain, subject, PLACEMENT))
     if present is None:
@@ -93,7 +94,16 @@ def move_node(
     for aspect in CARRIED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = tuple(w for w in proposal.siblings(old_key) if is_in_time(site_move, w))
-        if siblings:
+        if aspect == NODE_ASSIGNMENT and assignment is not None:
+            proposal.write(
+                new_domain,
+                subject,
+                aspect,
+                assignment,
+                principal=principal,
+                unconfirmed=unconfirmed,
+            )
+        elif siblings:
             # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
             new_key = Key(new_domain, subject, aspect)
             seen = context_of(proposal.siblings(new_key))
@@ -107,8 +117,8 @@ def move_node(
         chain_id=chain_id_of(old_domain, present),
         reason=reason,
     )
-    attempts = proposal.siblings(Key(new_domain, subject, NODE_ATTEMPTS))
-    placement.attempt_count = max((each.body().count for each in attempts), default=0)
+    assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
+    placement.assignment_generation = max((e.body().generation for e in assignments), default=0)
     placement.time.FromMilliseconds(proposal.wall_ms)
     for domain in (new_domain, old_domain):
         proposal.write(

@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.facts import home_of
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
@@ -204,7 +205,10 @@ class Moving:
             left := nodes_left(state, move, subjects)
         ):
             # One node in a commit, so that crashes come between them.
-            replica.submit(lambda proposal: move_nodes(proposal, move, left[:1]), _ignore)
+            replica.submit(
+                lambda proposal: move_nodes(proposal, move, left[:1], assignment_after_reparenting),
+                _ignore,
+            )
         elif moves.is_due(state, move):
             replica.submit(partial(_lead_in_phase, move), _ignore)
         for subject in subjects:

@@ -7,6 +7,7 @@ from functools import partial
 
 from controller.features.moves.obstacles import MAX_NAMED
 from controller.features.moves.slices import over_nodes
+from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.facts import some_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
@@ -62,7 +63,9 @@ class MoveCoordinator(Reconciler[int]):
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, left: Sequence[str]
     ) -> PendingWrite | None:
-        rest = move_nodes(proposal, moves.current(self.state, move), left)
+        rest = move_nodes(
+            proposal, moves.current(self.state, move), left, assignment_after_reparenting
+        )
         return partial(self._move_nodes, move=move, left=rest) if rest else None
 
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:

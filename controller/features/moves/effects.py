@@ -55,8 +55,6 @@ class NodeChanges:
         self._before = policies_along(state, move.source)
         own = [each for each in self._before if each.domain == move.source]
         self._after: list[PolicyAt] = [*policies_along(state, move.parent), *own]
-        # The successor has another id, so the source's own rollouts are of another subtree too.
-        self._new_path = state.authority.path_of(move.parent) or ()
 
     def of(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
         """Yields the changes of some nodes."""
@@ -64,8 +62,8 @@ class NodeChanges:
             if not lives_in(facts, self._source, subject):
                 continue
             old, new = (
-                effective_state(facts, self._source, subject, along, path=path).desired
-                for along, path in ((self._before, None), (self._after, self._new_path))
+                effective_state(facts, self._source, subject, along).desired
+                for along in (self._before, self._after)
             )
             for field in dict.fromkeys((*declared_in(old), *declared_in(new))):
                 was, will = (getattr(field.holder_in(each), field.name) for each in (old, new))

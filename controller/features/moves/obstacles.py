@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from controller.fleet.assignment.record import assignment_of, in_progress
 from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
 from controller.fleet.command.messages import delivery_key, state_at
 from controller.fleet.facts import Facts, exists, some_of
-from controller.fleet.layers.attempts import attempts_in
 from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.rollout.history import in_progress
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (
@@ -128,11 +127,9 @@ def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
 
 def _updating(state: State, domain: str) -> Iterator[str]:
     """Yields the rollouts that update a node now. One that was aborted still completes these updates."""
-    has_rollouts = any(
-        state.subjects_of(each, "rollouts") for each in state.authority.path_of(domain) or ()
-    )
+    has_rollouts = any(state.subjects_of(domain, kind) for kind in ("runs", "jobruns"))
     facts = Scan(state)
     for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
-        attempt = in_progress(attempts_in(facts, domain, subject).attempts)
-        if attempt is not None and lives_in(facts, domain, subject):
-            yield "/".join(islice(attempt.rollout.split("/"), 1, None, 2))
+        step = in_progress(assignment_of(facts, domain, subject))
+        if step is not None and lives_in(facts, domain, subject):
+            yield "/".join(islice(step.source.split("/"), 1, None, 2))

@@ -8,9 +8,8 @@ from typing import Final, NamedTuple
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.facts import some_of
-from controller.fleet.layers.documents import Keys, is_within, leaves
-from controller.fleet.layers.sources import deciding, steps_by_key
 from controller.fleet.twin.configuration_drift import read_path, spell_path
+from controller.fleet.twin.documents import Keys, is_within, leaves
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.twin.effective import (
     GOVERNED_FIELDS,
@@ -19,6 +18,7 @@ from controller.fleet.twin.effective import (
     PolicyAt,
     Step,
 )
+from controller.fleet.twin.sources import contributions_by_key, deciding
 
 #: Most keys that one note names. It is one line of a table.
 MAX_NAMED: Final = 5
@@ -37,7 +37,7 @@ def sources_by_path(effective: EffectiveState) -> dict[str, str]:
     """Returns `decided_by`, and the path of each key that another resource decides than its configuration's."""
     sources = dict(effective.decided_by)
     for field, steps in effective.steps.items():
-        for keys, step in steps_by_key(steps).items() if len(steps) > 1 else ():
+        for keys, step in contributions_by_key(steps).items() if len(steps) > 1 else ():
             if step.source != steps[-1].source:
                 sources[f"{field}.{spell_path(keys)}"] = step.source
     return sources

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
+from controller.fleet.assignment.membership import move_assigned_node, reassigning
+from controller.fleet.assignment.record import assignment_of, in_progress
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.layers.attempts import attempts_in
-from controller.fleet.rollout.history import in_progress
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -38,7 +38,7 @@ from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
-from federation.writes.placement import common_ancestor, move_node
+from federation.writes.placement import common_ancestor
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -106,7 +106,7 @@ class NodeWrites(Part):
         def decide(context: WriteContext, node_at: NodeAt) -> None:
             check_domain(context.proposal, target)
             _check_not_updating(context.proposal, node_at)
-            move_node(
+            move_assigned_node(
                 context.proposal,
                 node_at.subject,
                 node_at.home.domain,
@@ -221,13 +221,14 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
 
     def decide(context: WriteContext, node_at: NodeAt) -> None:
         domain, subject = node_at.home.domain, node_at.subject
-        if spec_mask is not None:
-            old = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
-            spec = apply_update_mask(spec_mask, old, node.spec)
-            check_node_spec(spec)
-            context.write(domain, subject, NODE_SPEC, spec)
-        if desired_mask is not None:
-            declare_desired(context, domain, subject, desired, desired_mask)
+        with reassigning(context.proposal, domain, subject, context.principal, context.unconfirmed):
+            if spec_mask is not None:
+                old = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
+                spec = apply_update_mask(spec_mask, old, node.spec)
+                check_node_spec(spec)
+                context.write(domain, subject, NODE_SPEC, spec)
+            if desired_mask is not None:
+                declare_desired(context, domain, subject, desired, desired_mask)
 
     return change_of(replica, request, caller, decide)
 
@@ -293,9 +294,9 @@ def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its slot in the budget would be free too early. Raises
     `WrongState`.
     """
-    attempt = in_progress(attempts_in(facts, node_at.home.domain, node_at.subject).attempts)
-    if attempt is not None:
+    step = in_progress(assignment_of(facts, node_at.home.domain, node_at.subject))
+    if step is not None:
         raise WrongState(
-            f"{attempt.rollout} updates {node_at.subject}: move it when the update has ended",
+            f"{step.source} updates {node_at.subject}: move it when the update has ended",
             subject=node_at.subject,
         )

@@ -42,7 +42,7 @@ NOT_SHOWN: Final = frozenset(
     {
         aspects.DESIRED_STATE_RANKS,
         aspects.POLICY_RANKS,
-        aspects.NODE_ATTEMPTS,
+        aspects.NODE_ASSIGNMENT,
         aspects.ROLLOUT_RUN,
         aspects.DELIVERY,
         aspects.LINK_STATE,

@@ -15,7 +15,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.layers.attempts import attempts_in, rank_of
-from controller.fleet.layers.documents import Keys, changes, value_at
+from controller.fleet.twin.documents import Keys, changes, value_at
 from federation.events.aspects import (
     DESIRED_STATE,
     DESIRED_STATE_RANKS,

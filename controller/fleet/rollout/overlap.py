@@ -7,8 +7,8 @@ from typing import Final
 
 from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.layers.attempts import owner_of
-from controller.fleet.layers.documents import Keys, is_within, leaves
 from controller.fleet.rollout.demands import Declaration, declaration_of, missing_approval
+from controller.fleet.twin.documents import Keys, is_within, leaves
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD
 from controller.fleet.twin.effective import declared_in

@@ -9,8 +9,8 @@ from typing import Final
 from google.protobuf.struct_pb2 import NULL_VALUE, Struct
 
 from controller.fleet.layers.attempts import Attempt
-from controller.fleet.layers.documents import changes, is_within, leaves, merge, part_of, value_at
-from controller.fleet.layers.sources import steps_by_key
+from controller.fleet.twin.documents import changes, is_within, leaves, merge, part_of, value_at
+from controller.fleet.twin.sources import contributions_by_key
 from controller.fleet.rollout.wanted import Report, steps_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import reported_updater
@@ -132,7 +132,7 @@ def _spare_others(patch: Struct, steps: Sequence[Step], rollout: str) -> None:
     def is_own(step: Step) -> bool:
         return step.attempt is not None and step.attempt.rollout == rollout
 
-    others = [keys for keys, step in steps_by_key(steps).items() if not is_own(step)]
+    others = [keys for keys, step in contributions_by_key(steps).items() if not is_own(step)]
     shared = {keys[:length] for keys in others for length in range(1, len(keys))}
     own = [keys for step in filter(is_own, steps) for keys in leaves(step.value)]
     for removed in shared.intersection(leaves(patch)) if own else ():

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import Attempt, id_of
-from controller.fleet.layers.documents import leaves, value_at
 from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.supply.applications import reported_updater
 from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.twin.documents import leaves, value_at
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, Step
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC

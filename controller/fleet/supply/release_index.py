@@ -7,7 +7,7 @@ the topmost claim holds, and within a domain the first.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -76,6 +76,7 @@ class ReleaseIndex:
         self._facts = facts
         self._claims: dict[str, dict[str, list[Claim]]] = {}
         self._content_digests: dict[Claim, tuple[str, ...]] = {}
+        self._irreversible: dict[tuple[str, str], dict[str, str]] = {}
         self._artifacts: dict[str, dict[str, list[DeclaredArtifact]]] = {}
 
     def path(self, domain: str) -> tuple[str, ...]:
@@ -113,6 +114,19 @@ class ReleaseIndex:
         """Yields the artifacts of one domain, also deleted ones."""
         for version, artifacts in self._artifacts_of(domain).items():
             yield from (each for each in artifacts if each.claim.version == version)
+
+    def irreversible_versions(self, domain: str, component: str) -> Mapping[str, str]:
+        """Returns the `noWayBack` reasons of a component's releases in a domain, by both spellings of the version."""
+        if (domain, component) not in self._irreversible:
+            self._irreversible[domain, component] = {
+                spelling: reason
+                for owner in self.path(domain)
+                for each in self.all_artifacts(owner)
+                if each.exists and each.claim.component == component
+                if (reason := each.write.body().no_way_back) and not self.why_held_back(each.claim)
+                for spelling in _spellings(each.claim)
+            }
+        return self._irreversible[domain, component]
 
     def why_held_back(self, artifact: Claim) -> str:
         """Returns why an artifact is not the release of its version, for people; empty if it is."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from controller.fleet.layers.sources import steps_by_key
 from controller.fleet.twin.configuration_drift import Path, fields_of, spell_path
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, MEASURED_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, policy_to_follow
 from controller.fleet.twin.software_drift import DIGEST_FIELD
+from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import drift_pb2
 
 _CONFIGURATION = GovernedField(CONFIGURATION_FIELD)
@@ -41,7 +41,7 @@ def is_policy(source: str) -> bool:
 def sources_of(effective: EffectiveState, field: GovernedField) -> set[str]:
     """Returns the names of the resources that decide a field, or any of its keys."""
     steps = effective.steps.get(field, ())
-    by_key = steps_by_key(steps) if len(steps) > 1 else {}
+    by_key = contributions_by_key(steps) if len(steps) > 1 else {}
     return {step.source for step in (*steps[-1:], *by_key.values())}
 
 
@@ -115,5 +115,5 @@ class ComplianceChecker:
             }
         if all(by_policy):
             return names.values()
-        decided = steps_by_key(steps).items()
+        decided = contributions_by_key(steps).items()
         return [names[keys] for keys, step in decided if keys in names and is_policy(step.source)]

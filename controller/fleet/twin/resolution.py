@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import exists
-from controller.fleet.layers.attempts import attempts_in, owner_of
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.record import owner_of
+from controller.fleet.rollout.jobs import job_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     content_for,
@@ -12,8 +13,7 @@ from controller.fleet.supply.platforms import (
 )
 from controller.fleet.supply.releases import NodeRelease, release_of
 from controller.fleet.twin.drift_waivers import VERSION_FIELD
-from controller.fleet.twin.effective import GovernedField, effective_state, versions_in
-from federation.events.aspects import ROLLOUT
+from controller.fleet.twin.effective import GovernedField, versions_in
 from souverix.v1 import artifact_pb2, release_pb2
 
 
@@ -25,9 +25,6 @@ def resolved_release(
     It is looked for along the path of the domain that declares the version. None: the version is only a name there.
     """
     facts, index = supply_policy.facts, supply_policy.index
-    # Products share version numbers. So if the component is not known, the version must name it.
-    if not component and supply_policy.artifact(domain, version) is None:
-        return None
     artifacts = supply_policy.release_artifacts(domain, version, component)
     claim = index.claim(domain, version, component)
     if claim is not None:
@@ -66,24 +63,16 @@ def _refused(reason: str) -> NodeRelease:
 def _declaring_domain(
     supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
 ) -> str:
-    """Returns the domain of the policy or the rollout that declares a node's version, else the node's own."""
-    facts = supply_policy.facts
-    effective = effective_state(facts, domain, subject, supply_policy=supply_policy)
-    named = GovernedField(VERSION_FIELD, component)
-    field = named if named in versions_in(effective.desired) else GovernedField(VERSION_FIELD)
-    source = effective.decided_by.get(str(field), subject)
-    if versions_in(effective.desired).get(field) == version and source != subject:
-        owner = owner_of(source)
-        return owner if owner in supply_policy.index.path(domain) else domain
-    # A command has no layer.
-    attempts = attempts_in(facts, domain, subject).attempts
-    names = [each.rollout for each in attempts if each.command_id]
-    for name in reversed(names):
-        _, owner, rollout_subject = name.split("/", 2)
-        rollout = ROLLOUT.read(facts, owner, rollout_subject)
-        if rollout is not None and exists(facts, owner, rollout_subject):
-            apply = rollout.action.apply_config
-            sent = apply.components.get(component, apply)
-            if version in (versions_in(rollout.target).get(field), sent.target_version):
-                return owner
+    """Returns the domain of the policy or job that declares a node's version, or else the node's own domain."""
+    node = Assignments(supply_policy.facts, domain, supply_policy).of(subject)
+    field = GovernedField(VERSION_FIELD, component)
+    for state in (node.effective, node.desired):
+        source = state.decided_by.get(str(field), subject)
+        if source != subject and versions_in(state.desired)[field] == version:
+            return owner_of(source)
+    for step in reversed(node.record.steps):
+        job = job_of(node.facts, step.source) if step.command_id else None
+        sent = job.spec.action.apply_config.components.get(component) if job else None
+        if sent is not None and sent.target_version == version:
+            return owner_of(step.source)
     return domain

@@ -21,12 +21,11 @@ from controller.auth.roles import Role
 from controller.fleet.enrollment.hardware import node_spec_of
 from controller.fleet.facts import Facts
 from controller.fleet.layers.attempts import attempts_in
-from controller.fleet.layers.documents import merge
-from controller.fleet.layers.sources import deciding
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.edits import why_waiting
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
+from controller.fleet.twin.documents import merge
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import (
@@ -39,6 +38,7 @@ from controller.fleet.twin.effective import (
     policies_of_node,
     versions_in,
 )
+from controller.fleet.twin.sources import deciding
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
 from federation.events.aspects import NODE_SPEC

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from controller.fleet.layers.documents import Keys
 from controller.fleet.layers.ranks import (
     POLICY_PATH,
     VERSION_PATH,
@@ -16,6 +15,7 @@ from controller.fleet.layers.ranks import (
     seen_rank,
 )
 from controller.fleet.twin.configuration_drift import read_path
+from controller.fleet.twin.documents import Keys
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
     CONFIGURATION_FIELD,

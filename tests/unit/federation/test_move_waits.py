@@ -48,7 +48,7 @@ class Site:
         """Lets the root do all that is due."""
         while True:
             if Phase(self.move.phase) in moves.COPYING_PHASES:
-                self.root.submit(lambda p: move_nodes(p, self.move, [NODE]))
+                self.root.submit(lambda p: move_nodes(p, self.move, [NODE], lambda *_: None))
             if not moves.is_due(self.root.state, self.move):
                 return Phase(self.move.phase)
             self.root.submit(lambda p: moves.coordinate(p, self.move))

@@ -10,9 +10,9 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.layers.documents import changes, leaves, merge, part_of, value_at
-from controller.fleet.layers.sources import steps_by_key
-from controller.fleet.twin.effective import Step
+from controller.fleet.twin.documents import changes, leaves, merge, part_of, value_at
+from controller.fleet.twin.effective import Contribution
+from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import node_pb2
 
 Document = dict[str, Any]
@@ -84,11 +84,13 @@ def test_the_changed_parts_lead_back(document: Document, patch: Document) -> Non
 def test_each_value_is_that_of_the_step_that_decides_it(
     declared: list[tuple[Document, bool]],
 ) -> None:
-    steps = [Step("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared]
+    steps = [
+        Contribution("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared
+    ]
     result: Document = {}
     for document, merges in declared:
         result = model(result, document) if merges else document
-    by_key = steps_by_key(steps)
+    by_key = contributions_by_key(steps)
     assert set(by_key) == set(leaves(struct(result)))
     for keys, step in by_key.items():
         assert value_at(step.value, keys) == value_at(struct(result), keys)

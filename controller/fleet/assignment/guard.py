@@ -1,0 +1,94 @@
+"""The guard that every delivery of desired state passes.
+
+A guarded component is left out of the node's spec and keeps running as it is. Other components are not affected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from souverix.versions import why_irreversible
+
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.effective import EffectiveState
+from souverix.settings.applications import REMOVALS
+from souverix.v1 import node_pb2
+
+#: Replaces the node's name as a source, so that equal nodes can share cached results.
+OVERRIDE = "the node's override"
+
+
+class Rendered(NamedTuple):
+    """A node's spec as it is delivered."""
+
+    #: The components to deliver, by name. The messages are shared and must not be modified.
+    components: Mapping[str, node_pb2.ComponentSpec]
+    #: Why each of the remaining components is withheld, by name.
+    guarded: Mapping[str, str]
+
+
+def render(
+    effective: EffectiveState,
+    actual: node_pb2.ActualState,
+    supply_policy: AdmissionPolicy,
+    domain: str,
+) -> Rendered:
+    """Applies the guard to the merged state of a node in `domain`, whose latest report is `actual`."""
+    components, guarded = dict(effective.desired.components), {}
+    for state in actual.components:
+        spec = components.get(state.name)
+        if spec is None or spec.updater in REMOVALS:
+            continue
+        if spec.target_version:
+            reason = why_no_way_back(spec.target_version, state, supply_policy, domain)
+        else:
+            reason = why_left_over(effective, state)
+        if reason:
+            guarded[state.name] = reason
+            del components[state.name]
+        elif is_configuration_withdrawn(spec, state):
+            components[state.name] = node_pb2.ComponentSpec(
+                target_version=spec.target_version, updater=spec.updater, configuration={}
+            )
+    return Rendered(components, guarded)
+
+
+def why_no_way_back(
+    version: str, state: node_pb2.ComponentState, supply_policy: AdmissionPolicy, domain: str
+) -> str:
+    """Returns why installing `version` would cross a release with `noWayBack`, or an empty string."""
+    if state.version in ("", version):
+        return ""
+    irreversible = supply_policy.index.irreversible_versions(domain, state.name)
+    replaced = [(update.previous_version, update.version) for update in state.updates]
+    return why_irreversible(state.version, version, irreversible, replaced)
+
+
+def why_left_over(effective: EffectiveState, state: node_pb2.ComponentState) -> str:
+    """Returns why a component must not receive values without a version, or an empty string.
+
+    For example, one policy declares a version and a password, and another declares a port. If the first policy is
+    deleted, delivering the port alone would restart the component without its password.
+    """
+    is_declared = any(field.component == state.name for _, field in effective.held_back)
+    if is_declared or not state.version_was_declared:
+        return ""
+    sources = {
+        OVERRIDE if isinstance(each.level, node_pb2.DesiredState) else each.source
+        for field, contributions in effective.contributions.items()
+        if field.component == state.name
+        for each in contributions
+    }
+    return (
+        f"the version of {state.name} is no longer declared, but values remain in {', '.join(sorted(sources))}; "
+        "declare a version or remove these values"
+    )
+
+
+def is_configuration_withdrawn(
+    spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
+) -> bool:
+    """Returns whether a component must get an empty configuration because only its version is still declared."""
+    has_only_version = bool(spec.target_version) and not spec.HasField("configuration")
+    return has_only_version and state.configuration_was_declared

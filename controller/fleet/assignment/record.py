@@ -1,0 +1,169 @@
+"""Reads, writes and summarizes a node's assignment fact."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from typing import Final
+
+from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, State
+from controller.fleet.facts import Facts
+from controller.fleet.twin.domain_rules import path_to
+from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.formatting import enum_field_name
+from souverix.internal.v1 import assignment_pb2, facts_pb2
+from souverix.v1 import node_pb2
+
+Assignment = assignment_pb2.NodeAssignment
+Step = assignment_pb2.Step
+
+#: Size of the caches that are keyed by outline. Few distinct outlines are in use at a time.
+OUTLINE_CACHE_SIZE: Final = 256
+
+#: The states that a step passes through if nothing goes wrong.
+ON_TRACK: Final = IN_PROGRESS | {State.SUCCEEDED}
+
+
+def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
+    """Returns a copy of the assignment of a node ("nodes/{id}"), which is empty if none was written.
+
+    Concurrent records are merged, because a zone can start a step before it learns that the node has moved. For each
+    policy, the record with the most recent step supplies both the step and the pin.
+    """
+    siblings = facts.siblings(Key(domain, subject, NODE_ASSIGNMENT))
+    if len(siblings) < 2:
+        return siblings[0].body() if siblings else Assignment()
+    records = [each.body() for each in sorted(siblings, key=lambda each: (each.stamp, each.dot))]
+    merged = Assignment(
+        generation=max(each.generation for each in records),
+        pending_components=sorted({name for each in records for name in each.pending_components}),
+    )
+    latest: dict[str, Step] = {}
+    for record in records:
+        merged.required_revisions.update(record.required_revisions)
+        for source in {*record.pins, *(step.source for step in record.steps)}:
+            step = step_of(record, source)
+            if source in latest and (step is None or _recency(step) < _recency(latest[source])):
+                continue
+            if step is not None:
+                latest[source] = step
+            merged.pins.pop(source, None)
+            if source in record.pins:
+                merged.pins[source] = record.pins[source]
+    merged.steps.extend(sorted(latest.values(), key=_recency))
+    return merged
+
+
+def _recency(step: Step) -> tuple[int, int, str]:
+    return step.start_time.ToMilliseconds(), step.update_time.ToMilliseconds(), step.source
+
+
+def write_assignment(
+    proposal: Proposal,
+    domain: str,
+    subject: str,
+    record: Assignment,
+    principal: str,
+    *,
+    unconfirmed: bool = False,
+) -> None:
+    """Increments the generation of `record`, and drafts it as the node's assignment."""
+    record.generation += 1
+    proposal.write(
+        domain, subject, NODE_ASSIGNMENT, record, principal=principal, unconfirmed=unconfirmed
+    )
+
+
+def owner_of(source: str) -> str:
+    """Returns the domain in the resource name of a policy or job."""
+    return source.partition("/")[2].partition("/")[0]
+
+
+def step_of(record: Assignment, source: str) -> Step | None:
+    """Returns the last step of a policy or job, or None."""
+    return next((step for step in record.steps if step.source == source), None)
+
+
+def drop_steps(record: Assignment, is_obsolete: Callable[[Step], bool]) -> None:
+    """Removes the steps for which `is_obsolete` returns true."""
+    for index in reversed(range(len(record.steps))):
+        if is_obsolete(record.steps[index]):
+            del record.steps[index]
+
+
+def in_progress(record: Assignment) -> Step | None:
+    """Returns the step that the node is applying or soaking, or None."""
+    return next((step for step in reversed(record.steps) if step.state in IN_PROGRESS), None)
+
+
+def open_steps(record: Assignment) -> list[Step]:
+    """Returns the policy steps whose components must still be delivered, oldest first."""
+    return [
+        step
+        for step in record.steps
+        if step.state in UNAVAILABLE and not (step.has_succeeded or step.command_id)
+    ]
+
+
+def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> bool:
+    """Returns whether a moved node's placement has arrived ahead of its assignment."""
+    return placement is not None and record.generation < placement.assignment_generation
+
+
+def describe_steps(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2.NodeStep]:
+    """Yields a node's steps for the API, newest first. Steps from domains that the node has left are hidden."""
+    for step in reversed(assignment_of(facts, domain, subject).steps):
+        if owner_of(step.source) in path_to(facts, domain):
+            message = node_pb2.NodeStep(
+                source=step.source,
+                revision=step.revision,
+                state=enum_field_name(step, "state").lower(),
+                reason=step.reason,
+                start_time=step.start_time,
+                update_time=step.update_time,
+            )
+            for each in step.components:
+                message.components.add(
+                    name=each.name,
+                    version=each.version,
+                    config_hash=each.config_hash,
+                    updater=each.updater,
+                )
+            yield message
+
+
+def inputs_of(record: Assignment) -> bytes:
+    """Returns a cache key for the parts of a record that the assigned state and the standings depend on."""
+    inputs = Assignment(pins=record.pins, required_revisions=record.required_revisions)
+    for step in record.steps:
+        if step.state not in ON_TRACK and step.components:
+            inputs.steps.add(source=step.source, state=step.state, components=step.components)
+    return inputs.SerializeToString(deterministic=True)
+
+
+def outline_of(record: Assignment) -> bytes:
+    """Serializes a record without its node-specific details, so that many nodes share one value in the read model."""
+    outline = Assignment(pins=record.pins, pending_components=record.pending_components)
+    for step in record.steps:
+        outline.steps.add(
+            source=step.source,
+            revision=step.revision,
+            state=step.state,
+            wave=0 if step.is_wave_by_id else step.wave,
+            is_wave_by_id=step.is_wave_by_id,
+            has_succeeded=step.has_succeeded,
+            expire_time=step.expire_time if step.command_id else None,
+        )
+    return outline.SerializeToString(deterministic=True)
+
+
+@lru_cache(maxsize=OUTLINE_CACHE_SIZE)
+def has_only_progressed(before: bytes, after: bytes) -> bool:
+    """Returns whether two outlines differ only in steps that advanced normally, which does not change `inputs_of`."""
+    old, new = map(Assignment.FromString, (before, after))
+    for earlier, later in zip(old.steps, new.steps, strict=False):
+        if earlier.state in IN_PROGRESS and later.state in ON_TRACK:
+            earlier.state, earlier.has_succeeded = later.state, later.has_succeeded
+    return before != after and old == new

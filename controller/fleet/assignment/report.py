@@ -1,0 +1,71 @@
+"""Compares a node's latest report with the components that the node is expected to run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from controller.fleet.facts import Facts
+from controller.fleet.supply.applications import reported_updater
+from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE
+from souverix.internal.v1.assignment_pb2 import StepComponent
+from souverix.settings.applications import REMOVALS, is_as_declared
+from souverix.v1 import node_pb2
+
+_UNREPORTED = node_pb2.ComponentState()
+
+
+class Report(NamedTuple):
+    """A node's latest report, which is empty if the node has never reported."""
+
+    actual: node_pb2.ActualState
+
+    def component(self, name: str) -> node_pb2.ComponentState | None:
+        """Returns the reported state of a component, or None."""
+        for each in self.actual.components:
+            if each.name == name:
+                return each
+        return None
+
+    def state_of(self, name: str) -> node_pb2.ComponentState:
+        """Like `component`, but returns an empty state for a component that is not reported."""
+        return self.component(name) or _UNREPORTED
+
+    def lacks(self, name: str) -> bool:
+        """Returns whether the node is known not to have a component."""
+        component = self.component(name)
+        return component.updater in REMOVALS if component else bool(self.actual.ByteSize())
+
+    def expectation(self, name: str, spec: node_pb2.ComponentSpec) -> StepComponent | None:
+        """Returns what the node will report after applying `spec`, or None if its agent ignores the component."""
+        expected = StepComponent(name=name, version=spec.target_version, updater=spec.updater)
+        if spec.HasField("configuration"):
+            expected.config_hash = configuration_hash(spec.configuration)
+        if spec.updater or not self.lacks(name):
+            return expected
+        if self.actual.stores_documents and expected.config_hash:
+            return StepComponent(name=name, config_hash=expected.config_hash)
+        return None
+
+    def has(self, expected: Iterable[StepComponent]) -> bool:
+        """Returns whether the node reports all of the expected versions, configurations and updaters."""
+        for each in expected:
+            state = self.state_of(each.name)
+            if not matches(each, state.version, state.config_hash):
+                return False
+            if each.updater and not is_as_declared(
+                each.updater, reported_updater(self.actual, each.name)
+            ):
+                return False
+        return True
+
+
+def report_of(facts: Facts, domain: str, subject: str) -> Report:
+    """Returns the latest report of a node ("nodes/{id}")."""
+    return Report(ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState())
+
+
+def matches(expected: StepComponent, version: str, config_hash: str) -> bool:
+    """Returns whether a version and a configuration hash are the expected ones."""
+    return expected.version in ("", version) and expected.config_hash in ("", config_hash)

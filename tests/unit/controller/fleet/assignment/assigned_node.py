@@ -1,0 +1,240 @@
+"""Drives one node's assignment through an in-memory controller, without a rollout engine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from controller.fleet.revisions import marks
+from controller.fleet.revisions.controls import control
+from controller.fleet.revisions.edits import write_policy
+from controller.fleet.revisions.history import PolicyHistory, history_of
+from google.protobuf.json_format import MessageToDict
+
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.following import Followed, follow
+from controller.fleet.assignment.membership import move_assigned_node, reassigning
+from controller.fleet.assignment.record import step_of, write_assignment
+from controller.fleet.assignment.rules import choose, id_of
+from controller.fleet.assignment.states import State
+from controller.fleet.assignment.stepping import Started, start_step
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.replica.node_rules import draft_node
+from controller.replica.writes import WriteContext
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    DOMAIN_SPEC,
+    LINK_STATE,
+    NODE_SPEC,
+)
+from federation.events.identifiers import Aspect
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import action_pb2
+from souverix.internal.v1.assignment_pb2 import Standing, Standings
+from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.federation_fixture import ROOT, root_controller
+
+NODE, USER = "nodes/n1", "user:test"
+SOAK_MS = 60_000
+OK, DOWN = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_FAILED
+
+
+def name_of(policy: str, owner: str = ROOT) -> str:
+    return f"domains/{owner}/policies/{policy}"
+
+
+def spec(version: str = "", **configuration: Any) -> node_pb2.ComponentSpec:
+    return node_pb2.ComponentSpec(target_version=version, configuration=configuration or None)
+
+
+class Site:
+    """A root with the zones "a" and "b". Drift correction is off, and the default policy is "base"."""
+
+    def __init__(self) -> None:
+        self.root, self.domain = root_controller(), "a"
+        self.root.declare("a", ROOT)
+        self.root.declare("b", ROOT)
+
+    @property
+    def node(self) -> AssignedNode:
+        return Assignments(self.root.state, self.domain).of(NODE)
+
+    def submit(self, decide: Callable[[Proposal], object]) -> None:
+        self.root.now_ms += 1
+        self.root.submit(decide)
+
+    def write(self, aspect: Aspect, body: Any, subject: str = NODE, **options: Any) -> None:
+        self.submit(
+            lambda p: p.write(self.domain, subject, aspect, body, principal=USER, **options)
+        )
+
+    def configure(self, **fields: Any) -> None:
+        """Replaces the settings of the node's zone."""
+        self.write(
+            DOMAIN_SPEC, domain_pb2.DomainSpec(parent=ROOT, **fields), f"domains/{self.domain}"
+        )
+
+    # Policies.
+
+    def history(self, policy: str = "base", owner: str = ROOT) -> PolicyHistory:
+        return history_of(self.root.state, owner, policy)
+
+    def edit(
+        self,
+        components: dict[str, node_pb2.ComponentSpec] | None,
+        policy: str = "base",
+        owner: str = ROOT,
+        **fields: Any,
+    ) -> str:
+        """Writes a staged policy, or deletes it if `components` is None. Returns the revision ID."""
+        fields.setdefault("strategy", {})
+        new = None if components is None else policy_pb2.PolicySpec(components=components, **fields)
+        self.submit(lambda p: write_policy(p, owner, policy, new, principal=USER))
+        return id_of(self.history(policy, owner).latest)
+
+    def promote(self, policy: str = "base", owner: str = ROOT) -> None:
+        current = self.history(policy, owner).current
+        assert current is not None
+        draft = marks.promoted(self.root.state, current.rollout, self.root.now_ms)
+        assert draft is not None
+        key, body = draft
+        self.submit(lambda p: p.write(*key, body, principal=USER))
+
+    def control(self, action: str) -> None:
+        request = rollout_pb2.ControlRolloutRequest(
+            action=f"ROLLOUT_ACTION_{action}", reason="test"
+        )
+        self.submit(
+            lambda p: control(
+                p,
+                WriteContext(p, USER, False).write,
+                self.history(),
+                request,
+                USER,
+                p.wall_ms,
+                ROOT,
+            )
+        )
+
+    # The node.
+
+    def join(self, *tags: str) -> None:
+        node_spec = node_pb2.NodeSpec(tags=tags)
+        self.submit(
+            lambda p: draft_node(WriteContext(p, USER, False), self.domain, NODE, node_spec, None)
+        )
+        self.connect()
+
+    def connect(self, mode: str = "LIVE") -> None:
+        self.write(LINK_STATE, connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}"))
+
+    def retag(self, *tags: str) -> None:
+        self._reassign(NODE_SPEC, node_pb2.NodeSpec(tags=tags))
+
+    def override(self, policy: str = "", **components: node_pb2.ComponentSpec) -> None:
+        self._reassign(DESIRED_STATE, node_pb2.DesiredState(policy=policy, components=components))
+
+    def _reassign(self, aspect: Aspect, body: Any) -> None:
+        def decide(proposal: Proposal) -> None:
+            with reassigning(proposal, self.domain, NODE, USER):
+                proposal.write(self.domain, NODE, aspect, body, principal=USER)
+
+        self.submit(decide)
+
+    def move(self, domain: str) -> None:
+        self.submit(lambda p: move_assigned_node(p, NODE, self.domain, domain, principal=USER))
+        self.domain = domain
+
+    def report(
+        self,
+        components: dict[str, node_pb2.ComponentSpec],
+        health: node_pb2.RuntimeHealth = OK,
+        *,
+        fell_back: bool = False,
+        declared: bool = True,
+    ) -> None:
+        """Reports what the node runs, and follows its steps."""
+        actual = node_pb2.ActualState(
+            runtime={"health": health}, report_time=timestamp(self.root.now_ms)
+        )
+        for name, each in components.items():
+            state = actual.components.add(
+                name=name, version=each.target_version, health=health, version_was_declared=declared
+            )
+            if each.HasField("configuration"):
+                state.config_hash = configuration_hash(each.configuration)
+                state.configuration_was_declared = declared
+            if fell_back:
+                attempt = self.sent().terms.attempt
+                state.updates.add(state=node_pb2.UPDATE_STATE_ROLLED_BACK, attempt=attempt)
+        self.write(ACTUAL_STATE, actual)
+        self.follow()
+
+    def sent(self) -> action_pb2.ResolvedConfig:
+        return (
+            DesiredStates(self.root.state)
+            .maintained_state(self.domain, "n1", self.root.now_ms)
+            .apply
+        )
+
+    def delivered(self) -> dict[str, node_pb2.ComponentSpec]:
+        parts = self.sent().components.items()
+        return {name: spec(e.target_version, **MessageToDict(e.document)) for name, e in parts}
+
+    # Steps.
+
+    def step(self, policy: str = "base", *, has_free_slot: bool = True) -> Started:
+        """Starts the node's next step as if its wave were open."""
+        node, name = self.node, name_of(policy)
+        revision = choose(
+            self.history(policy), node.pinned(name), is_wave_open=True, needs_repair=False
+        )
+        started = start_step(
+            node,
+            name,
+            revision,
+            wave=0,
+            is_wave_by_id=True,
+            has_free_slot=has_free_slot,
+            now_ms=self.root.now_ms,
+        )
+        self.submit(lambda p: write_assignment(p, self.domain, NODE, node.record, USER))
+        return started
+
+    def follow(self, after_ms: int = 0, *, is_heard: bool = True) -> Followed:
+        self.root.now_ms += after_ms
+        followed = follow(self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard)
+        if followed.is_changed:
+            self.submit(lambda p: write_assignment(p, self.domain, NODE, followed.record, USER))
+        return followed
+
+    def state(self, policy: str = "base") -> State | None:
+        step = step_of(self.node.record, name_of(policy))
+        return State(step.state) if step else None
+
+    def standing(self, policy: str = "base") -> Standing:
+        return Standings.FromString(self.node.standings()).policies[name_of(policy)]
+
+
+V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))
+
+
+def running(components: dict[str, node_pb2.ComponentSpec] = V1) -> Site:
+    """Returns a site whose node runs the stable revision of "base"."""
+    site = Site()
+    site.edit(components)
+    site.promote()
+    site.join()
+    site.report(components)
+    return site
+
+
+def updating() -> Site:
+    """Returns a site whose node has just started a step from `V1` to `V2`."""
+    site = running()
+    site.edit(V2)
+    assert site.step() is Started.TOOK_SLOT
+    return site

@@ -1,0 +1,176 @@
+"""How reports, other declarations and time advance a step."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.assignment.following import HEARTBEAT_RECHECK_MS, needs_following
+from controller.fleet.assignment.record import outline_of
+from controller.fleet.assignment.states import State
+from controller.fleet.assignment.stepping import Started, start_job_step
+from federation.events.aspects import DELIVERY, NODE_ASSIGNMENT
+from souverix.v1 import command_pb2
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    DOWN,
+    SOAK_MS,
+    V1,
+    V2,
+    V3,
+    Site,
+    running,
+    spec,
+    updating,
+)
+
+DAY_MS = 86_400_000
+
+
+def soaked() -> Site:
+    site = updating()
+    site.report(V2)
+    site.follow(SOAK_MS)
+    assert site.state() is State.SUCCEEDED
+    return site
+
+
+def test_deadlines_lead_to_the_end_of_the_soak_which_needs_a_heartbeat() -> None:
+    site = updating()
+    site.report(V2)
+    soak_end_ms = site.node.record.steps[0].update_time.ToMilliseconds() + SOAK_MS
+    assert site.follow(SOAK_MS // 2).deadline_ms == soak_end_ms
+    assert (
+        site.follow(SOAK_MS, is_heard=False).deadline_ms == site.root.now_ms + HEARTBEAT_RECHECK_MS
+    )
+    site.follow()
+    assert (site.state(), site.follow().deadline_ms) == (State.SUCCEEDED, None)
+
+
+@pytest.mark.parametrize("is_stable", [False, True])
+def test_a_late_failure_counts_only_until_the_revision_is_stable(is_stable: bool) -> None:
+    site = soaked()
+    if is_stable:
+        site.promote()
+    assert needs_following(outline_of(site.node.record), site.node.assignments) != is_stable
+    site.report(V2, DOWN)
+    assert site.state() is (State.SUCCEEDED if is_stable else State.STUCK)
+
+
+def test_a_node_that_loses_the_target_no_longer_counts_as_updated() -> None:
+    site = soaked()
+    site.report(V1)
+    assert site.state() is State.DRIFTED
+
+
+def test_lagging_behind_another_source_is_not_a_failure() -> None:
+    site = soaked()
+    site.override(sip=spec(port=1))
+    site.report(V2)
+    assert site.state() is State.SUCCEEDED
+
+
+def test_a_step_also_waits_for_values_that_another_source_adds() -> None:
+    site = updating()
+    site.override(sip=spec(port=1))
+    site.report(V2)
+    assert site.state() is State.UPDATING
+    site.report({"sip": spec("2.0", port=1)})
+    assert site.state() is State.SOAKING
+
+
+def test_a_repair_by_an_override_frees_the_slot_but_proves_nothing() -> None:
+    site = updating()
+    site.report(V2, DOWN)
+    site.override(sip=spec("3.0"))
+    site.follow()
+    assert site.state() is State.STUCK
+    site.report(V3)
+    assert site.state() is State.INCONCLUSIVE
+
+
+def test_a_failed_step_keeps_its_pin() -> None:
+    site = updating()
+    site.report(V1, fell_back=True)
+    site.follow(DAY_MS)
+    assert (site.state(), site.node.rendered.components) == (State.FAILED, V2)
+
+
+def test_a_failed_repair_keeps_the_slot() -> None:
+    site = updating()
+    site.report(V2, DOWN)
+    site.edit(V3)
+    assert site.step(has_free_slot=False) is Started.KEPT_SLOT
+    site.report(V2, DOWN, fell_back=True)
+    assert site.state() is State.STUCK
+
+
+def test_a_component_that_was_already_down_is_not_the_revisions_failure() -> None:
+    site = running()
+    site.report(V1, DOWN)
+    site.edit(V2)
+    site.step()
+    site.report(V2, DOWN)
+    assert site.state() is State.INCONCLUSIVE
+
+
+@pytest.mark.parametrize("goes_down", [False, True])
+def test_another_policys_bad_value_excuses_a_fallback_but_not_an_outage(goes_down: bool) -> None:
+    site = updating()
+    site.report(V1, fell_back=True)
+    site.edit({"sip": spec(port=1)}, "site")
+    site.step("site")
+    if goes_down:
+        site.report({"sip": spec("2.0", port=1)}, DOWN)
+    else:
+        site.report(V1, fell_back=True)
+    assert site.state("site") is (State.STUCK if goes_down else State.INCONCLUSIVE)
+
+
+def test_a_node_that_disconnects_while_soaking_is_silent_until_it_returns() -> None:
+    site = updating()
+    site.report(V2)
+    site.connect("AUTONOMOUS")
+    site.follow(DAY_MS)
+    assert (site.state(), site.follow().is_changed) == (State.SILENT, False)
+    site.connect()
+    site.follow()
+    assert site.state() is State.SOAKING
+
+
+def test_a_soak_that_started_in_the_future_restarts_now() -> None:
+    site = updating()
+    site.report(V2)
+    site.follow(-DAY_MS)
+    site.follow(SOAK_MS)
+    assert site.state() is State.SUCCEEDED
+
+
+def start_job(site: Site, revision: str = "1") -> Started:
+    node = site.node
+    started = start_job_step(
+        node, "domains/global/jobs/restart", revision, "c1",
+        wave=0, is_wave_by_id=True, expire_ms=1, now_ms=site.root.now_ms,
+    )  # fmt: skip
+    site.write(NODE_ASSIGNMENT, node.record)
+    return started
+
+
+def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_retry() -> None:
+    site = running()
+    start_job(site)
+    assert State(site.follow(DAY_MS).record.steps[0].state) is State.FAILED
+    assert start_job(site) is Started.NOTHING
+    assert start_job(site, revision="2") is Started.TOOK_SLOT
+
+
+@pytest.mark.parametrize(
+    ("result", "expected"), [("FAILED", State.FAILED), ("SUCCEEDED", State.SOAKING)]
+)
+def test_a_recovered_node_is_judged_by_its_command_result(result: str, expected: State) -> None:
+    site = running()
+    start_job(site)
+    delivery = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{result}")
+    site.write(DELIVERY, delivery, "commands/c1/n1")
+    site.report(V1, DOWN)
+    assert State(site.node.record.steps[0].state) is State.STUCK
+    site.report(V1)
+    assert State(site.node.record.steps[0].state) is expected

@@ -1,0 +1,94 @@
+"""Components that are withheld from a delivery."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.assignment.states import State
+from controller.fleet.assignment.stepping import Started
+from controller.fleet.command.desired_state import DesiredStates
+from federation.events.aspects import ARTIFACT, EXISTENCE
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    DOWN,
+    V1,
+    V2,
+    V3,
+    Site,
+    running,
+    spec,
+)
+
+
+def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
+    """Returns a site with drift correction, in which sip 2.0 has `noWayBack`."""
+    site = running(components)
+    site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
+    artifact = artifact_pb2.ArtifactSpec(
+        component="sip", version="2.0", digest=f"sha256:{'0' * 64}", no_way_back="new schema"
+    )
+    site.write(EXISTENCE, facts_pb2.Existence(exists=True), "artifacts/sip")
+    site.write(ARTIFACT, artifact, "artifacts/sip")
+    return site
+
+
+@pytest.mark.parametrize("installed", ["2.0", "3.0"])
+@pytest.mark.parametrize("source", ["staged", "unstaged", "override"])
+def test_no_source_crosses_no_way_back_and_other_components_proceed(
+    installed: str, source: str
+) -> None:
+    site = corrected({"sip": spec(installed), "db": spec("5.0")})
+    if source == "override":
+        site.override(sip=spec("1.0"), db=spec("6.0"))
+    else:
+        site.edit(V1 | {"db": spec("6.0")}, strategy={} if source == "staged" else None)
+        site.step()
+    assert site.delivered() == {"db": spec("6.0")}
+    assert list(DesiredStates(site.root.state).of("a", "n1").components) == ["db"]
+    assert "new schema" in site.node.rendered.guarded["sip"]
+
+
+def test_other_downgrades_are_delivered() -> None:
+    site = corrected(V3)
+    site.edit(V2)
+    site.step()
+    assert site.delivered() == V2
+
+
+def test_an_abort_does_not_roll_a_stuck_node_back_across_no_way_back() -> None:
+    site = corrected(V1)
+    site.edit(V2)
+    site.step()
+    site.report(V2, DOWN)
+    site.control("ABORT")
+    site.step()
+    site.follow()
+    assert (site.delivered(), site.state()) == ({}, State.STUCK)
+
+
+def test_the_agent_learns_which_versions_it_must_not_leave() -> None:
+    assert corrected(V1).sent().components["sip"].irreversible_versions["2.0"] == "new schema"
+    assert "2.0" not in corrected(V3).sent().components["sip"].irreversible_versions
+
+
+@pytest.mark.parametrize("was_declared", [True, False])
+def test_only_a_component_whose_version_was_never_declared_accepts_values_alone(
+    was_declared: bool,
+) -> None:
+    site = corrected({"sip": spec("1.0", password="secret")})
+    site.edit({"sip": spec(port=1)}, "site", strategy=None)
+    site.report({"sip": spec("1.0", password="secret", port=1)}, declared=was_declared)
+    site.edit(None)
+    site.step()
+    assert site.delivered() == ({} if was_declared else {"sip": spec(port=1)})
+
+
+@pytest.mark.parametrize("was_declared", [True, False])
+def test_removing_the_last_value_clears_only_a_declared_configuration(was_declared: bool) -> None:
+    site = corrected({"sip": spec("1.0", port=1)})
+    site.report({"sip": spec("1.0", port=1)}, declared=was_declared)
+    site.edit(V1)
+    assert site.step() is (Started.TOOK_SLOT if was_declared else Started.PINNED)
+    assert site.delivered() == V1
+    assert site.sent().components["sip"].HasField("document") == was_declared

@@ -1,0 +1,116 @@
+"""New, retagged and moved nodes get stable revisions without a slot."""
+
+from __future__ import annotations
+
+from controller.fleet.assignment.membership import assignment_after_reparenting
+from federation.events.aspects import NODE_ASSIGNMENT
+from souverix.internal.v1 import assignment_pb2
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    NODE,
+    V1,
+    V2,
+    V3,
+    Site,
+    name_of,
+    running,
+    spec,
+    updating,
+)
+
+
+def test_a_new_node_gets_the_stable_revision_during_a_pause() -> None:
+    site = Site()
+    site.edit(V1, strategy=None)
+    site.edit(V2)
+    site.promote()
+    site.edit(V3)
+    site.control("PAUSE")
+    site.join()
+    assert (site.delivered(), site.state()) == (V2, None)
+    site.report(V2)
+    site.report(V1)
+    assert not site.delivered(), "drift correction is off"
+
+
+def test_unstaged_and_unrelated_policies_need_no_write() -> None:
+    site = Site()
+    site.edit(V1, strategy=None)
+    site.edit(V2, "trial", tags=["trial"])
+    site.promote("trial")
+    site.join()
+    assert not site.node.record.generation
+    assert not site.node.standings()
+
+
+def test_a_tag_starts_and_ends_a_trial_at_its_stable_revision() -> None:
+    site = running()
+    site.edit(V2, "trial", tags=["trial"])
+    site.promote("trial")
+    site.edit(V3, "trial", tags=["trial"])
+    site.retag("trial")
+    assert site.delivered() == V2
+    site.report(V2)
+    site.retag()
+    assert site.delivered() == V1
+
+
+def test_naming_a_policy_assigns_its_stable_revision() -> None:
+    site = running()
+    site.edit(V2, "gold", tags=["gold"])
+    site.promote("gold")
+    site.override(policy="gold")
+    assert site.delivered() == V2
+
+
+def test_an_unrelated_tag_keeps_the_pin() -> None:
+    site = updating()
+    site.retag("rack-1")
+    assert site.delivered() == V2
+
+
+def with_zone_policies() -> Site:
+    """Returns a site whose node holds a revision that is not stable yet, and the policy of its zone."""
+    site = Site()
+    for zone in ("a", "b"):
+        site.edit({"db": spec(zone)}, "site", zone)
+        site.promote("site", zone)
+    site.join()
+    site.report(V2 | {"db": spec("a")})
+    site.edit(V2)
+    site.step()
+    return site
+
+
+def test_a_move_keeps_shared_pins_and_swaps_the_zone_policies() -> None:
+    site = with_zone_policies()
+    site.move("b")
+    assert site.node.rendered.components == V2 | {"db": spec("b")}
+    assert site.delivered() == {"db": spec("b")}
+    assert "domains/a/" not in str(site.node.record)
+
+
+def test_the_destination_waits_for_the_assignment_and_the_sources_revisions() -> None:
+    site = with_zone_policies()
+    revision = site.edit(V3, strategy=None)
+    site.move("b")
+    record = site.node.record
+    assert record.required_revisions == {name_of("base"): revision}
+    site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment())
+    assert "has moved" in site.node.obstacle
+    record.required_revisions[name_of("base")] = "9-00000000"
+    site.write(NODE_ASSIGNMENT, record)
+    assert "has not received revision 9-00000000" in site.node.obstacle
+    assert not site.delivered()
+
+
+def test_reparenting_keeps_the_zones_pins_and_adds_the_new_parents_policies() -> None:
+    site = with_zone_policies()
+    site.root.declare("a2", "b")
+    pins = site.node.record.pins
+    record = assignment_after_reparenting(site.root.state, NODE, "a", "a2")
+    assert record is not None
+    assert record.pins == {
+        name_of("base"): pins[name_of("base")],
+        name_of("site", "a2"): pins[name_of("site", "a")],
+        name_of("site", "b"): site.history("site", "b").revisions[0].id,
+    }

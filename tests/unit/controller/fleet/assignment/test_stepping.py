@@ -1,0 +1,176 @@
+"""Which revision a node gets, when that needs a slot, and what is delivered."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.assignment.rules import choose
+from controller.fleet.assignment.stepping import Started
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.facts import timestamp
+from federation.events.aspects import NODE_ASSIGNMENT, SUPPLY_POLICY
+from souverix.internal.v1 import assignment_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    DOWN,
+    SOAK_MS,
+    V1,
+    V2,
+    V3,
+    name_of,
+    running,
+    spec,
+    updating,
+)
+
+
+def test_the_three_rules() -> None:
+    site = running()
+    stable, second = site.standing().pinned, site.edit(V2)
+
+    def chosen(pinned: str, is_wave_open: bool = False, needs_repair: bool = False) -> str:
+        return choose(site.history(), pinned, is_wave_open=is_wave_open, needs_repair=needs_repair)
+
+    assert chosen(stable) == stable
+    assert chosen(stable, is_wave_open=True) == chosen(stable, needs_repair=True) == second
+    site.control("PAUSE")
+    assert chosen(stable, is_wave_open=True, needs_repair=True) == stable
+    assert chosen(second) == second
+    site.control("ABORT")
+    assert chosen(second) == chosen("") == stable
+    site.edit(V3)
+    site.control("PAUSE")
+    assert chosen(second, is_wave_open=True) == stable
+
+
+def test_drift_correction_delivers_the_assigned_revision() -> None:
+    site = running()
+    site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
+    site.edit(V2)
+    assert site.step(has_free_slot=False) is Started.NOTHING
+    assert site.delivered() == V1
+    assert site.step() is Started.TOOK_SLOT
+    assert site.delivered() == V2
+
+
+def test_without_drift_correction_a_step_delivers_only_what_it_changes() -> None:
+    site = running(V1 | {"db": spec("5.0")})
+    site.report(V1 | {"db": spec("6.0")})
+    site.edit(V2 | {"db": spec("5.0")})
+    site.step()
+    assert site.delivered() == V2
+
+
+def test_an_unstaged_revision_replaces_older_pins() -> None:
+    site = running()
+    site.edit(V2, strategy=None)
+    assert site.node.rendered.components == V2
+    site.edit(V3)
+    assert site.node.rendered.components == V2
+
+
+def test_an_overridden_node_needs_no_slot_and_names_the_source() -> None:
+    site = running()
+    site.edit(V1, "trial", priority=1, strategy=None)
+    site.edit(V2)
+    assert (site.standing().changes, site.standing().overridden_by) == (False, name_of("trial"))
+    assert site.step(has_free_slot=False) is Started.PINNED
+
+
+def test_a_node_that_already_runs_the_revision_needs_no_slot() -> None:
+    site = running()
+    site.report(V2)
+    site.edit(V2, version="v2")
+    assert site.step() is Started.PINNED
+    assert (site.delivered(), site.sent().policy_version) == ({}, "v2")
+
+
+def test_a_node_takes_one_step_at_a_time_unless_it_is_stuck() -> None:
+    site = updating()
+    site.edit({"sip": spec(port=1)}, "site")
+    assert site.step("site") is Started.NOTHING
+    site.report(V2, DOWN)
+    assert site.step("site") is Started.TOOK_SLOT
+
+
+def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
+    site = updating()
+    first_attempt = site.sent().terms.attempt
+    site.report(V1, fell_back=True)
+    site.edit(V2, priority=1)
+    assert site.step() is Started.PINNED
+    assert site.standing().has_failed
+    site.control("RETRY")
+    assert site.standing().changes
+    assert site.step() is Started.TOOK_SLOT
+    assert site.sent().terms.attempt not in ("", first_attempt)
+
+
+def test_a_fix_also_delivers_the_components_that_fell_back_with_the_bad_one() -> None:
+    site = running(V1 | {"db": spec("5.0")})
+    site.edit(V2 | {"db": spec("6.0")})
+    site.step()
+    site.report(V1 | {"db": spec("5.0")}, fell_back=True)
+    site.edit(V3 | {"db": spec("6.0")})
+    site.step()
+    assert site.delivered() == V3 | {"db": spec("6.0")}
+
+
+@pytest.mark.parametrize(("action", "expected"), [("ABORT", V1), ("OVERRIDE", V2)])
+def test_an_urgent_rollback_or_an_emergency_passes_a_freeze_alone(
+    action: str, expected: object
+) -> None:
+    site = updating()
+    site.override(db=spec("6.0"))
+    freeze = domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + SOAK_MS))
+    site.configure(freezes=[freeze], drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
+    assert not site.delivered()
+    site.control(action)
+    site.step(has_free_slot=False)
+    assert site.delivered() == expected
+
+
+def test_a_started_step_can_use_the_window_until_it_closes() -> None:
+    site = updating()
+    site.configure(constraints={"maintenance_window": "Sun 02:00-04:00"})
+    desired, closes_ms = DesiredStates(site.root.state), 1_772_337_600_000
+    assert desired.maintained_state("a", "n1", closes_ms - 60_000).apply.components
+    assert not desired.maintained_state("a", "n1", closes_ms).apply.components
+
+
+def test_an_unverified_version_blocks_the_step() -> None:
+    site = running()
+    site.edit(V2)
+    enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    site.write(SUPPLY_POLICY, enforced, "domains/a")
+    assert "sip 2.0 has none" in site.standing().obstacle
+    assert site.step() is Started.NOTHING
+
+
+def test_a_step_does_not_uncover_another_policys_purge() -> None:
+    site = running({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
+    site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
+    site.edit(None)
+    assert "delete the data of sip" in site.standing().obstacle
+    assert site.step() is Started.NOTHING
+
+
+def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> None:
+    site = running()
+    site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
+    site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
+    site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
+    assert (site.step(), site.delivered()) == (Started.NOTHING, {})
+    site.edit(V3)
+    assert not site.delivered()
+    assert (site.step(), site.delivered()) == (Started.TOOK_SLOT, V3)
+
+
+def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
+    site = updating()
+    earlier = site.node.record
+    site.control("ABORT")
+    assert site.step() is Started.KEPT_SLOT
+    rolled_back = site.node.record
+    site.write(NODE_ASSIGNMENT, earlier, context=())
+    assert site.node.record == rolled_back
