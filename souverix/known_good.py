@@ -26,9 +26,6 @@ def good_state_of(report: node_pb2.ActualState) -> node_pb2.KnownGoodState | Non
     if report.runtime.health != node_pb2.RUNTIME_HEALTH_OK:
         return None
     good = node_pb2.KnownGoodState(
-        version=report.reported_version,
-        config_name=report.config_name,
-        config_hash=report.config_hash,
         report_time=report.report_time if report.HasField("report_time") else None,
     )
     for each in report.components:

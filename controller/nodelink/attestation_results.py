@@ -132,6 +132,7 @@ def baseline_message(
         message.registers.add(register=name, value=value)
     for path, digest in baseline.files.items():
         message.files.add(name=path, digest=digest)
+    message.configurations.update(baseline.configurations)
     message.updates.extend(baseline.updates)
     message.previous.extend(baseline.previous)
     message.boot_digest = baseline.boot_digest
@@ -141,11 +142,9 @@ def baseline_message(
 
 
 def _format_update(update: Update, registers: Sequence[str]) -> str:
-    """Describes an accepted update, such as "the update to version 2.0.0 has changed files, as stated by …"."""
-    of = f" of {update.component}" if update.component else ""
-    what = (
-        f"the update{of} to version {update.version}" if update.version else "a new configuration"
-    )
+    """Describes an accepted update, such as "the update of sip to version 2.0 has changed files, as stated by …"."""
+    what = f"the {'removal' if update.is_removal else 'update'} of {update.component}"
+    what += f" to version {update.version}" if update.version else ""
     stated = f", as stated by {update.artifact}" if update.artifact else ""
     return f"{what} has changed {', '.join(registers)}{stated}"
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
-from controller.fleet.attestation.baseline import FILES, Update, with_planned
+from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, with_planned
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import baseline_of
 from controller.fleet.command.desired_state import DesiredStates
@@ -78,8 +78,13 @@ def _planned(
 
 
 def _limited_to(pinned: frozenset[str], update: Update) -> Update:
-    """Leaves out the measurements of which nothing is expected."""
-    registers = [each for each in update.measurements.registers if each.register in pinned]
+    """Returns the update with its measurements in the pinned registers. An artifact cannot state a configuration."""
+    stated = pinned - {CONFIGURATION}
+    registers = [each for each in update.measurements.registers if each.register in stated]
+    if CONFIGURATION in pinned and (update.config_hash or update.is_removal):
+        registers.append(
+            attestation_pb2.RegisterValue(register=CONFIGURATION, value=update.config_hash)
+        )
     files = list(update.measurements.files) if FILES in pinned else []
     update.ClearField("measurements")
     if registers or files:

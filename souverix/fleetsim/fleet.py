@@ -29,6 +29,7 @@ from souverix.node.logs import EventLog
 from souverix.node.process import stop_on_signals
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, StateDir, in_memory
+from souverix.settings.applications import DEFAULT_COMPONENT
 from souverix.tasks import spawn
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles
@@ -84,6 +85,7 @@ class SimulatedNode:
         host = SyntheticHost(settings.node, seed)
         self.version = settings.software_version or host.software_version
         settings = replace(settings, software_version=self.version)
+        (self._component,) = settings.unmanaged_versions
         self.faults = faults
         self._upgrading = False
         self.agent = Agent(
@@ -106,7 +108,9 @@ class SimulatedNode:
         return spec
 
     def _describe(self, state: node_pb2.ActualState) -> None:
-        state.reported_version = self.version
+        for component in state.components:
+            if component.name == self._component:
+                component.version = self.version
 
     async def upgrade(self, version: str, stop: asyncio.Event) -> bool:
         """Apply a version after the node's upgrade time.
@@ -254,7 +258,8 @@ class Fleet:
 
             nodes = frozenset(self._nodes)
             controllers = self._settings.shared.controllers
-            await follow_versions(controllers, begin, nodes, self._log, self._tls)
+            component = self._settings.shared.component_type or DEFAULT_COMPONENT
+            await follow_versions(controllers, begin, nodes, component, self._log, self._tls)
 
     async def _upgrade(self, node: str, version: str, stop: asyncio.Event) -> None:
         try:

@@ -74,10 +74,11 @@ async def follow_versions(
     controllers: Sequence[str],
     upgrade: Callable[[str, str], Awaitable[None]],
     nodes: frozenset[str],
+    component: str,
     log: EventLog,
     tls_now: Callable[[], ClientTls | None] = lambda: None,
 ) -> None:
-    """Calls `upgrade(node, version)` for each of `nodes` that does not run its target version, until cancelled.
+    """Calls `upgrade(node, version)` for each of `nodes` whose `component` lacks its assigned version, until cancelled.
 
     It may be called again for a node whose upgrade is not reported yet.
     """
@@ -85,7 +86,7 @@ async def follow_versions(
     async def follow(connection: Connection) -> None:
         stub = node_pb2_grpc.NodeServiceStub(connection.channel)
         while True:
-            await _check_versions(stub, upgrade, nodes)
+            await _check_versions(stub, upgrade, nodes, component)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async with Dialer() as dialer:
@@ -102,9 +103,10 @@ async def _check_versions(
     stub: node_pb2_grpc.NodeServiceStub,
     upgrade: Callable[[str, str], Awaitable[None]],
     nodes: frozenset[str],
+    component: str,
 ) -> None:
     request = node_pb2.ListNodesRequest(
-        filter="drift.state = DRIFTING", page_size=MAX_CHECKED_NODES
+        filter="drift.state = DRIFTING", order_by="drift.score desc", page_size=MAX_CHECKED_NODES
     )
     request.read_mask.paths.append("name")
     page = await stub.ListNodes(request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)
@@ -114,6 +116,8 @@ async def _check_versions(
             continue
         get = node_pb2.GetNodeRequest(name=listed.name)
         twin = (await stub.GetNode(get, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)).node
-        version = twin.effective_desired_state.desired_state.target_version
-        if version and version != twin.actual_state.reported_version:
-            await upgrade(node, version)
+        field = f"components.{component}.target_version"
+        is_assigned = not any(field in delay.fields for delay in twin.drift.delays)
+        for drift in twin.drift.version_drifts:
+            if drift.component == component and is_assigned:
+                await upgrade(node, drift.desired)

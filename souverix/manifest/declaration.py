@@ -54,6 +54,8 @@ class Manifest:
     updater: str = ""
     #: The updater's variables, if a declaration has added it.
     environment: Environment = field(default_factory=dict)
+    #: The path in the archive of a program that can postpone changes, if a declaration has added it. Empty: none.
+    before_change: _Path = ""
     #: A shell command that fails if the new files are wrong. Empty: none.
     validate: Command = ""
     #: A shell command that makes the component read its files again. Empty: it is restarted.

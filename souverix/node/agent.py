@@ -138,7 +138,7 @@ class Agent:
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
         self._components = Components(
-            state_dir, settings.components, settings.component_type, settings.applications.updaters
+            state_dir, settings.components, settings.applications.updaters
         )
         self._successions = OfferedSuccessions(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
@@ -147,7 +147,7 @@ class Agent:
             self._identity,
             self._backlog,
             configuration,
-            software_version=settings.software_version,
+            unmanaged_versions=settings.unmanaged_versions,
             clock=clock,
             chance=chance,
             on_append=self._connection.wake_writer,

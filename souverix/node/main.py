@@ -78,8 +78,8 @@ node_options = combined(
         "Directory of identity.pem and roots.pem: dial by mutual TLS. The certificate is renewed in time. "
         "[in clear, on loopback only]",
     ),
-    option("--component-type NAME", "Main component of the node, as reported."),
-    option("--software-version TEXT", "Version of the software the node runs, as reported."),
+    option("--component-type NAME", "Name of a component that has no updater. [app]"),
+    option("--software-version TEXT", "Reported version of that component."),
     option(
         "--measure PATH",
         "File whose content the node attests (docs/how-to/attest-nodes.md). May be repeated.",

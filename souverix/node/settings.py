@@ -21,6 +21,7 @@ from souverix.node.updates.declaration import (
 )
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, host_of, is_loopback, shared_ports
+from souverix.settings.applications import DEFAULT_COMPONENT
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
@@ -147,9 +148,10 @@ class Settings:
     #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
     #: either, there is no TLS, and only loopback addresses are accepted.
     tls: TrustFiles | None = None
-    #: The main component, as reported. A `component_type` in the node's spec takes precedence at the controller.
-    component_type: _Word = ""
-    #: Version of the software that the node runs, as reported.
+    #: Name of a component that has no updater (docs/how-to/manage-components.md). Empty: "app", if there is a
+    #: `software_version`.
+    component_type: ComponentName = ""
+    #: Reported version of that component.
     software_version: _Word = ""
     #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
     measured_files: Annotated[tuple[_File, ...], _FEW] = ()
@@ -192,6 +194,13 @@ class Settings:
         """Whether the node has components, or may get some."""
         return bool(self.components or self.applications.updaters)
 
+    @property
+    def unmanaged_versions(self) -> dict[str, str]:
+        """The version of the component without an updater, by its name. Empty if the settings declare none."""
+        if not (self.component_type or self.software_version):
+            return {}
+        return {self.component_type or DEFAULT_COMPONENT: self.software_version}
+
 
 def checked(**values: Any) -> Settings:
     """Returns settings in their declared types. Raises SettingsInvalid."""
@@ -224,6 +233,11 @@ def load_settings(file: Path | None, command_line: Mapping[str, Any], *required:
         if not getattr(settings, name):
             option = name.removesuffix("s").replace("_", "-")
             raise SettingsInvalid(f"{name} is required: add --{option}, or {name} in the file")
+    for name in settings.unmanaged_versions.keys() & settings.components.keys():
+        raise SettingsInvalid(
+            f"component_type and software_version describe a component without an updater, but {name} has one: "
+            "remove both settings"
+        )
     if settings.listen and settings.connect_interval_s:
         raise SettingsInvalid(
             "a relay must stay connected for its nodes: remove connect_interval_s"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from pathlib import Path
 
@@ -106,8 +107,8 @@ def _status(database: Database, row: Row) -> Status:
     config = fence = None
     if row["fence"] is not None:
         fence = fence_text(nodelink_pb2.Fence.FromString(row["fence"]))
-    if row["config_name"] is not None:
-        config = f"{row['config_name']}, applied {timestamp(row['config_time_us']).ToJsonString()}"
+    if documents := ", ".join(json.loads(row["documents"] or "[]")):
+        config = f"{documents}, applied {timestamp(row['config_time_us']).ToJsonString()}"
     states = database.rows("SELECT state FROM command WHERE node = ?", node)
     counts = Counter(command["state"] for command in states)
     ledger = {state.lower(): counts[state] for state in EntryState}

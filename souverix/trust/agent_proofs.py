@@ -49,6 +49,9 @@ QUOTED_PCRS = tuple(range(10))
 #: Largest boot log: half a frame. Most have less than 100 KiB.
 MAX_BOOT_LOG_BYTES = 512 * 1024
 
+#: The digest that an agent attests for the configuration of a component that it cannot inspect.
+NOT_INSPECTED = b"\xff" * DIGEST_BYTES
+
 
 class Attester(NamedTuple):
     """The author of an attestation statement: the agent of a node, in one run, connected to one controller."""

@@ -33,10 +33,8 @@ MAX_SECRET_BYTES = 256 * 1024
 def declared_secrets(apply: ResolvedConfig) -> list[tuple[Names, str]]:
     """Returns the encrypted values in all documents, each after the names of its field."""
     found: list[tuple[Names, str]] = []
-    for document in (
-        apply.document,
-        *(part.document for _, part in sorted(apply.components.items())),
-    ):
+    for _, component in sorted(apply.components.items()):
+        document = component.document
         if PREFIX.encode() in document.SerializeToString():
             with suppress(ValueError):  # The node rejects a document that is not valid JSON.
                 found += secrets_in(document_of(document))

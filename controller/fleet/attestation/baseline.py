@@ -14,13 +14,13 @@ from typing import Final
 
 from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.facts import timestamp
-from souverix.trust.agent_proofs import extended
+from souverix.trust.agent_proofs import NOT_INSPECTED, extended
 from souverix.v1 import attestation_pb2, node_pb2
 
 #: The register of the files that the operator named. Updates change it file by file.
 FILES: Final = "files"
 
-#: The register of the configuration in force.
+#: The register of the configurations. Updates change it component by component.
 CONFIGURATION: Final = "configuration"
 
 #: Most files whose digests are kept. Agents measure no more.
@@ -50,6 +50,13 @@ class Baseline:
     step_back_ms: int = 0
     #: Identifies the last accepted boot log, with its PCRs. Empty: none.
     boot_digest: bytes = b""
+    #: The digests in the register "configuration", by component. Valid only if `knows_configurations`.
+    configurations: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def knows_configurations(self) -> bool:
+        """Whether `configurations` yields the accepted register value. An operator accepts only the value."""
+        return self.registers.get(CONFIGURATION) == configuration_value(self.configurations)
 
     @property
     def open_updates(self) -> list[Update]:
@@ -57,7 +64,7 @@ class Baseline:
         return [update for update in self.updates if not update.HasField("accept_time")]
 
     def updates_of(self, component: str) -> list[Update]:
-        """Returns the updates of a component, oldest first; of the node itself if `component` is empty."""
+        """Returns the updates of a component, oldest first."""
         return [update for update in self.updates if update.component == component]
 
     def previous_of(self, component: str) -> Update:
@@ -65,9 +72,15 @@ class Baseline:
         return next((each for each in self.previous if each.component == component), Update())
 
 
-def configuration_value(config_hash: str) -> str:
-    """Returns the value of the register "configuration" of a node with this configuration."""
-    return _value_of([config_hash])
+def configuration_value(config_hashes: Mapping[str, str]) -> str:
+    """Returns the value of the register "configuration" for these configuration hashes, by component."""
+    return _value_of(digest for _, digest in sorted(config_hashes.items()))
+
+
+def uninspected_components(measurements: Measurements) -> set[str]:
+    """Returns the components whose configuration the agent could not measure."""
+    marker = digest_text(NOT_INSPECTED)
+    return {name for name, digest in measurements.parts_of(CONFIGURATION) if digest == marker}
 
 
 def with_planned(baseline: Baseline, update: Update) -> Baseline:
@@ -111,11 +124,19 @@ def _with_installed_of(
     registers, files = dict(baseline.registers), dict(baseline.files)
     # More than one, if the version and the configuration were sent separately.
     new = [sent[index] for index in installed_indexes if not sent[index].HasField("accept_time")]
+    configurations = dict(baseline.configurations)
     for installed in (each.measurements for each in new):
-        registers |= {e.register: e.value for e in installed.registers if e.register in registers}
+        for each in installed.registers:
+            if each.register == CONFIGURATION:
+                configurations[component] = each.value
+            elif each.register in registers:
+                registers[each.register] = each.value
         files |= {each.name: each.digest for each in installed.files if each.name in files}
     if files != baseline.files:
         registers[FILES] = _value_of(files.values())
+    configurations = {name: digest for name, digest in configurations.items() if digest}
+    if baseline.knows_configurations:
+        registers[CONFIGURATION] = configuration_value(configurations)
     newest = Update()
     newest.CopyFrom(sent[installed_indexes[-1]])
     newest.accept_time.CopyFrom(timestamp(now_ms))
@@ -124,6 +145,7 @@ def _with_installed_of(
         baseline,
         registers=registers,
         files=files,
+        configurations=configurations,
         updates=(*others, newest, *sent[installed_indexes[-1] + 1 :]),
         previous=_previous(component, baseline, registers, files, reported),
     )
@@ -134,6 +156,10 @@ def is_expected(baseline: Baseline, register: str, measurements: Measurements) -
     value = measurements.registers[register]
     if value == baseline.registers.get(register, value):
         return True
+    if register == CONFIGURATION:
+        return baseline.knows_configurations and _has_expected_configurations(
+            baseline, measurements
+        )
     if register == FILES and baseline.files:
         return unexpected_files(baseline, measurements.parts_of(FILES)) == []
     return any(
@@ -141,6 +167,20 @@ def is_expected(baseline: Baseline, register: str, measurements: Measurements) -
         for update in baseline.open_updates
         for each in update.measurements.registers
     )
+
+
+def _has_expected_configurations(baseline: Baseline, measurements: Measurements) -> bool:
+    """Returns whether every inspected component has its accepted configuration or that of an open update."""
+    parts = measurements.parts_of(CONFIGURATION)
+    missing = [(name, "") for name in baseline.configurations.keys() - dict(parts).keys()]
+    allowed = set(baseline.configurations.items()) | {
+        (update.component, each.value)
+        for update in baseline.open_updates
+        for each in update.measurements.registers
+        if each.register == CONFIGURATION
+    }
+    unexpected = {name for name, _ in {*parts, *missing} - allowed}
+    return unexpected <= uninspected_components(measurements)
 
 
 def unexpected_files(
@@ -181,7 +221,7 @@ def _previous(
     if not previous.HasField("measurements"):
         return baseline.previous
     installed, _ = _reported_of(component, reported)
-    last = (e.updates[0] for e in reported.components if e.updates and component in ("", e.name))
+    last = (e.updates[0] for e in reported.components if e.updates and e.name == component)
     version = next((each.previous_version for each in last if each.version == installed), "")
     # If the node went through another version since its last statement, the measurements are not that version's.
     open_versions = {e.version for e in baseline.open_updates if e.component == component}
@@ -206,15 +246,14 @@ def _completed(update: Update, measurements: attestation_pb2.ExpectedMeasurement
 
 
 def _is_installed(update: Update, reported: node_pb2.ActualState) -> bool:
-    version, config_hash = _target_of(update)
-    installed, in_force = _reported_of(update.component, reported)
-    return version in ("", installed) and config_hash in ("", in_force)
+    version, config_hash = _reported_of(update.component, reported)
+    if update.is_removal:
+        return not (version or config_hash)
+    return update.version in ("", version) and update.config_hash in ("", config_hash)
 
 
 def _reported_of(component: str, reported: node_pb2.ActualState) -> tuple[str, str]:
-    """Returns the reported version and configuration hash of a component; of the node itself if it is empty."""
-    if not component:
-        return reported.reported_version, reported.config_hash
+    """Returns the reported version and configuration hash of a component."""
     matching = (each for each in reported.components if each.name == component)
     return next(((each.version, each.config_hash) for each in matching), ("", ""))
 
@@ -232,8 +271,8 @@ _CHANGING: Final = frozenset(
 )
 
 
-def _target_of(update: Update) -> tuple[str, str]:
-    return update.version, update.config_hash
+def _target_of(update: Update) -> tuple[str, str, bool]:
+    return update.version, update.config_hash, update.is_removal
 
 
 def _value_of(digests: Iterable[str]) -> str:

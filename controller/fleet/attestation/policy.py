@@ -14,11 +14,13 @@ from functools import lru_cache
 from typing import Final
 
 from controller.fleet.attestation.baseline import (
+    CONFIGURATION,
     FILES,
     MAX_FILES,
     Baseline,
     is_expected,
     unexpected_files,
+    uninspected_components,
 )
 from controller.fleet.attestation.boot_rules import BOOT_RULES
 from controller.fleet.attestation.statement import Measurements
@@ -156,6 +158,10 @@ def appraise(
     findings = tpm_findings + _findings(measurements, expected, baseline)
     if findings:
         return Verdict(Evidence.CONTRADICTS, measurements, findings)
+    checked = expected.pinned | {name for name, _ in expected.rules}
+    if CONFIGURATION in checked and uninspected_components(measurements):
+        # An unknown configuration neither fails nor renews the attestation.
+        return Verdict(Evidence.SILENT)
     if not expected.has_expectations:
         return Verdict(Evidence.NOT_EVALUATED, measurements)
     new = {
@@ -170,6 +176,9 @@ def appraise(
         public_key=measurements.public_key,
         files=files,
     )
+    if CONFIGURATION in expected.pinned and not new_baseline.knows_configurations:
+        parts = measurements.parts_of(CONFIGURATION)
+        new_baseline = replace(new_baseline, configurations=dict(parts[:MAX_FILES]))
     return Verdict(
         Evidence.HOLDS, measurements, (), new_baseline if new_baseline != baseline else None
     )
@@ -223,6 +232,8 @@ def _findings(
     for name, allowed in expected.rules:
         if name not in measurements.registers:
             add(name, _R.FINDING_REASON_MISSING)
+        elif name == CONFIGURATION and uninspected_components(measurements):
+            continue
         elif measurements.registers[name] not in allowed:
             add(name, _R.FINDING_REASON_NOT_ALLOWED, *(allowed if len(allowed) == 1 else ()))
     for name in sorted(expected.pinned - findings.keys()):

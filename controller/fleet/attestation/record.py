@@ -394,6 +394,7 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
         tuple(attestation_baseline.previous),
         attestation_baseline.step_back_time.ToMilliseconds(),
         attestation_baseline.boot_digest,
+        dict(attestation_baseline.configurations),
     )
 
 

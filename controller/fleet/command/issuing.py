@@ -119,8 +119,15 @@ def check_action(action: command_pb2.Action) -> None:
 
 
 def _check_apply_config(apply: command_pb2.ApplyConfig) -> None:
-    if not (apply.HasField("document") or apply.policy or apply.components):
-        raise InvalidWrite("action.apply_config.document is required where no policy is named")
+    if not (apply.policy or apply.components):
+        raise InvalidWrite("action.apply_config.components is required where no policy is named")
+    for name, component in apply.components.items():
+        if not name:
+            raise InvalidWrite("action.apply_config.components: every component needs a name")
+        if not (component.HasField("document") or component.target_version or component.updater):
+            raise InvalidWrite(
+                f"action.apply_config.components: {name[:80]!r} needs a document, a version or an updater"
+            )
     if apply.policy and not is_valid_id(apply.policy):
         raise InvalidWrite(f"action.apply_config.policy {apply.policy[:80]!r} is no id")
     if len(apply.policy_version.encode()) > MAX_VERSION_BYTES:

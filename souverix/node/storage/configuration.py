@@ -1,17 +1,15 @@
-"""The node's configuration: documents from a controller, kept as files that other programs of the node may read.
+"""Stores the configurations of components without an updater, as files `NAME.json` that other programs can read.
 
-The store knows which document is in force, and which policy it comes from. A file is replaced completely or not at all.
-The hash is computed from the file, so hash and content always agree.
+Files are replaced atomically. The reported hash is computed from the file, so hash and content always agree.
 
-Only the file has secret values in clear. Everywhere else they are encrypted. For this, the file `.NAME.json` beside it
-says how it was declared. With keys in a TPM, a file with secrets is a link to tmpfs.
+Only that file holds secrets in plaintext. `.NAME.json` keeps the encrypted values for reports. With keys in a TPM, a
+file with secrets is a symbolic link to tmpfs.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +17,7 @@ import rfc8785
 
 from souverix.node.errors import CommandRefused, StateUnavailable
 from souverix.node.host.erasing import erase, replace_by_link
+from souverix.node.storage.declared_values import DeclaredValues
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database
 from souverix.trust.canonical_json import canonical_object
@@ -27,7 +26,8 @@ from souverix.trust.durable_files import temporary_files_in, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 
-DEFAULT_NAME = "default"
+MAX_DOCUMENTS = 16
+"""Maximum number of stored documents. Every report includes all of them."""
 
 MAX_DOCUMENT_BYTES = 256 * 1024
 """Largest document, in canonical JSON.
@@ -35,17 +35,13 @@ MAX_DOCUMENT_BYTES = 256 * 1024
 A report contains the document, and reports travel in messages of at most 1 MiB.
 """
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The configuration in force. `time_us` is the time when it was last applied."""
+    """A stored document with its secrets encrypted, and its hash."""
 
-    name: str
     document: dict[str, Json]
     digest: str
-    time_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,18 +60,28 @@ class ConfigurationStore:
         self._database = database
         self._node = node
         self.secrets = NodeSecrets(directory.parent)
-        #: The last shown configuration, so that a value that somebody has changed is always shown in the same way.
-        self._last_encrypted = ""
+        self.declared_values = DeclaredValues(database, node)
+        #: The last reported documents, so that a manually changed secret is always reported with the same ciphertext.
+        self._last_encrypted: dict[str, str] = {}
 
-    def apply(
-        self, name: str, document: dict[str, Json], now_us: int, policy: Policy | None = None
-    ) -> Configuration:
-        """Store `document` under `name` and put it in force, as the outcome of `policy`; durable on return.
+    @property
+    def names(self) -> list[str]:
+        """The components that have a document, sorted. Raises StateUnavailable."""
+        return list(json.loads(self._database.node(self._node)["documents"] or "[]"))
 
-        Raises CommandRefused for a bad name or document, and StateUnavailable if the disk refuses or a secret value
-        cannot be decrypted. Then the previous configuration stays in force.
+    def apply(self, name: str, document: dict[str, Json], now_us: int) -> Configuration:
+        """Durably stores the document of the component `name`, which must be a valid component name.
+
+        Raises CommandRefused for an invalid document or too many, and StateUnavailable if the write fails or a secret
+        cannot be decrypted. The previous document then remains.
         """
-        canonical = check_document(name, document)
+        names = sorted({*self.names, name})
+        if len(names) > MAX_DOCUMENTS:
+            raise CommandRefused(
+                f"the node already stores {MAX_DOCUMENTS} configurations: "
+                "remove one with --updater NAME=removed"
+            )
+        canonical = check_document(document)
         config = canonical.decode()
         target = self._directory / f"{name}.json"
         try:
@@ -87,14 +93,22 @@ class ConfigurationStore:
             raise StateUnavailable(str(error)) from error
         except OSError as error:
             raise StateUnavailable(f"{target} cannot be written: {error.strerror}") from error
-        self._database.change_node(
-            self._node,
-            config_name=name,
-            config_time_us=now_us,
-            policy=policy.bundle if policy else None,
-            policy_version=policy.version if policy else None,
-        )
-        return Configuration(name, document, sha256_digest(canonical), now_us)
+        self._database.change_node(self._node, documents=json.dumps(names), config_time_us=now_us)
+        return Configuration(document, sha256_digest(canonical))
+
+    def remove(self, name: str) -> None:
+        """Deletes a component's document. Raises StateUnavailable."""
+        file = self._directory / f"{name}.json"
+        try:
+            if memory := self.secrets.tmpfs_directory():
+                (memory / file.name).unlink(missing_ok=True)
+            file.unlink(missing_ok=True)
+            self._declared_file(name).unlink(missing_ok=True)
+        except OSError as error:
+            raise StateUnavailable(f"{file} cannot be deleted: {error.strerror}") from error
+        self._last_encrypted.pop(name, None)
+        remaining = [each for each in self.names if each != name]
+        self._database.change_node(self._node, documents=json.dumps(remaining))
 
     def restore(self) -> bool:
         """Moves the documents with secrets to tmpfs, and writes those again that a boot has taken away.
@@ -128,10 +142,13 @@ class ConfigurationStore:
         if memory is not None:
             (memory / file.name).unlink(missing_ok=True)
 
-    def follow(self, policy: Policy, now_us: int) -> None:
-        """Put a policy in force that has no document; durable on return. Raises StateUnavailable."""
+    def follow(self, policy: Policy | None, now_us: int) -> None:
+        """Durably records the policy that the node follows. Raises StateUnavailable."""
         self._database.change_node(
-            self._node, config_time_us=now_us, policy=policy.bundle, policy_version=policy.version
+            self._node,
+            config_time_us=now_us,
+            policy=policy and policy.bundle,
+            policy_version=policy and policy.version,
         )
 
     def last_applied(self) -> tuple[Policy | None, int | None]:
@@ -143,35 +160,26 @@ class ConfigurationStore:
         policy = None if row["policy"] is None else Policy(row["policy"], row["policy_version"])
         return policy, row["config_time_us"]
 
-    def in_force(self) -> Configuration | None:
-        """The configuration in force, or None if none was ever applied.
-
-        Raises StateUnavailable if its file is missing or is not a JSON object.
-        """
-        row = self._database.node(self._node)
-        if row["config_name"] is None:
-            return None
-        file = self._directory / f"{row['config_name']}.json"
+    def read(self, name: str) -> Configuration:
+        """Returns a component's document. Raises StateUnavailable if its file is missing or not a JSON object."""
+        file = self._directory / f"{name}.json"
         try:
             if file.is_symlink() and not file.exists():  # This says why it has not come back.
                 declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
                 self.secrets.decrypted(declared)
-            self._last_encrypted = self._without_secrets(row["config_name"])
+            config = self._last_encrypted[name] = self._without_secrets(name)
         except SecretNotDelivered as error:  # To apply it again would not help.
             raise StateUnavailable(f"{file} cannot be read: {error}") from error
         except (OSError, ValueError, SecretUnreadable) as error:
             raise StateUnavailable(f"{file} cannot be read: {error}; apply it again") from error
-        document = json.loads(self._last_encrypted, parse_int=float)
-        digest = sha256_digest(self._last_encrypted.encode())
-        return Configuration(row["config_name"], document, digest, row["config_time_us"])
+        return Configuration(json.loads(config, parse_int=float), sha256_digest(config.encode()))
 
-    def has(self, name: str, canonical: bytes) -> bool:
-        """Whether this document is in force under this name. Raises StateUnavailable."""
-        file = self._directory / f"{self._database.node(self._node)['config_name']}.json"
-        if file.is_symlink() and not file.exists():  # Its secrets were lost.
-            return False
-        found = self.in_force()
-        return found is not None and (found.name, found.digest) == (name, sha256_digest(canonical))
+    def config_hash(self, name: str) -> str:
+        """Returns the hash of a component's document, or an empty string if it has no readable one."""
+        try:
+            return self.read(name).digest if name in self.names else ""
+        except StateUnavailable:
+            return ""
 
     def declared(self) -> list[str]:
         """The stored documents as they were declared, in canonical JSON, as far as they can be read."""
@@ -188,7 +196,7 @@ class ConfigurationStore:
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
         declared = json.loads(self._declared_file(name).read_bytes())
-        return self.secrets.hidden(canonical, [*declared, self._last_encrypted])
+        return self.secrets.hidden(canonical, [*declared, self._last_encrypted.get(name, "")])
 
     def _remember_declared(self, name: str, config: str) -> None:
         """Stores how the secret values are declared, before the document itself changes. Raises OSError.
@@ -204,13 +212,8 @@ class ConfigurationStore:
         return self._directory / f".{name}.json"
 
 
-def check_document(name: str, document: dict[str, Json]) -> bytes:
-    """Returns the document in canonical JSON. Raises CommandRefused if it may not be stored under `name`."""
-    if not _NAME.fullmatch(name):
-        raise CommandRefused(
-            f"config_name {name[:80]!r} is not usable: 1 to 64 letters, digits, '.', '_' or '-', "
-            "beginning with a letter or digit"
-        )
+def check_document(document: dict[str, Json]) -> bytes:
+    """Returns the document in canonical JSON. Raises CommandRefused if it is invalid or too large."""
     try:
         canonical = rfc8785.dumps(document)
     except ValueError as error:

@@ -78,12 +78,20 @@ class ApplicationCalls(Calls):
         return result
 
     def restart_with_secrets(self, record: Record) -> bool:
-        """Calls the updater of the release in force, if there is one."""
+        """Calls the updater of the installed release, if there is one."""
+        return self._use_installed_release() and super().restart_with_secrets(record)
+
+    def why_not_now(self, version: str) -> str:
+        """Asks the hook of the installed release, not that of a staged one."""
+        return super().why_not_now(version) if self._use_installed_release() else ""
+
+    def _use_installed_release(self) -> bool:
+        """Switches to the settings of the installed release. Returns False if there is none."""
         with contextlib.suppress(ValueError):  # The next inspection reports it.
             current = self._installation.read().current
             if current.updater not in REMOVALS:
                 self._settings = self._installation.settings(current)
-                return super().restart_with_secrets(record)
+                return True
         return False
 
     def _remove(self, state: State, *, purges: bool) -> CallResult:
@@ -132,7 +140,12 @@ class ApplicationCalls(Calls):
         if manifest is None or (manifest.component, manifest.updater) != (self._name, updater):
             needed = f'component = "{self._name}" and updater = "{updater}"'
             raise ReleaseRefused(f"the release needs a souverix.toml with {needed}"[:MAX_REASON])
-        setup = Setup(version=desired.version, updater=updater, environment=manifest.environment)
+        setup = Setup(
+            version=desired.version,
+            updater=updater,
+            environment=manifest.environment,
+            before_change=manifest.before_change,
+        )
         if obstacle := next(self._installation.obstacles(setup), ""):
             raise ValueError(obstacle)
         return setup

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from souverix.node.updates.records import Measured, Record, Target, Update
-from souverix.node.updates.states import State
+from souverix.node.updates.states import TRANSITIONS, Outcome, State
 from souverix.settings.applications import REMOVALS, REMOVED, is_as_declared
+from souverix.versions import why_irreversible
 
 MAX_REPEATS = 5
 """Most updates to the same target within an hour, so that two programs that undo each other's changes do not restart
@@ -86,6 +87,19 @@ def new_update(target: Target, record: Record, now_us: int) -> Update:
     )
 
 
+def after_outcome(update: Update, outcome: Outcome, now_us: int) -> Update:
+    """Returns an update in the state that follows an outcome."""
+    transition = TRANSITIONS[update.state, outcome]
+    return replace(
+        update,
+        state=transition.to,
+        reason=transition.description if outcome is Outcome.UNDONE else update.reason,
+        change_us=now_us,
+        interruptions=0,
+        soak_start_us=now_us if transition.to is State.SOAKING else update.soak_start_us,
+    )
+
+
 def difference(measured: Measured, update: Update) -> str:
     """Says in which way a component is not as the state of its update wants it; empty if it is."""
     desired = update.target
@@ -124,6 +138,16 @@ def why_no_way_back(update: Update) -> str:
         return f"there is no way back from {update.target.version}: {update.no_way_back}"
     only_configures = update.is_first_config and not update.target.version
     return "there was nothing before it" if update.previous.is_empty and not only_configures else ""
+
+
+def why_forbidden(target: Target, record: Record) -> str:
+    """Returns why the update in progress, to `target`, would cross a `noWayBack` release, or an empty string.
+
+    The controller checks this too, but only against the last report, which may be missing or stale.
+    """
+    replaced = [(each.previous.version, each.target.version) for each in record.updates]
+    running = replaced[0][0]
+    return why_irreversible(running, target.version, target.irreversible_versions, replaced[1:])
 
 
 def content_variables(verb: str, desired: Target, update: Update | None) -> dict[str, str]:

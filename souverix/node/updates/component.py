@@ -17,10 +17,12 @@ from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.calls import Calls
 from souverix.node.updates.comparison import (
+    after_outcome,
     difference,
     is_needed,
     is_undone_often,
     new_update,
+    why_forbidden,
     why_no_way_back,
 )
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
@@ -39,7 +41,7 @@ from souverix.node.updates.records import (
     with_finished,
 )
 from souverix.node.updates.soak import Watch, is_replaced_by, standing_for, with_way_back_of
-from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
+from souverix.node.updates.states import FINAL, VERBS, Outcome, State
 from souverix.node.updates.updater import EXIT_REFUSED, EXIT_TEMPFAIL, CallResult, kill_orphans
 from souverix.node.updates.verification import ReleaseGate, ReleaseRefused, VerifyLater
 from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
@@ -234,6 +236,9 @@ class Component:
             self._work.remove_copies()
             self._log.info("update_replaced", version=update.target.version)
             return 0.0
+        if not is_replaced and (why := why_forbidden(target, self.record)):
+            refused = replace(update, reason=why, refused_with=self._gate.inputs_of(target))
+            return self._end_state(refused, Outcome.FAILED)
         if is_undone_often(update.target, self.record, self._wall_us()):
             return self._end_state(update, Outcome.UNDONE)
         # A restart has nothing to prepare, and `stage` may forget the way back of the update that soaks.
@@ -438,10 +443,10 @@ class Component:
         record, now_us = self.record, self._wall_us()
         if update.state is State.SOAKING:
             record = replace(_without_staging(record), soaking=None)
-        update = _after(update, outcome, now_us)
+        update = after_outcome(update, outcome, now_us)
         soaking = record.soaking
         if soaking is not None and is_replaced_by(soaking, update, record.measured):
-            history = with_finished(record.history, _after(soaking, Outcome.UNDONE, now_us))
+            history = with_finished(record.history, after_outcome(soaking, Outcome.UNDONE, now_us))
             record = replace(record, soaking=None, history=history)
             update = with_way_back_of(soaking, update)
         self._enter(update, record)
@@ -475,19 +480,6 @@ class Component:
         if record != self.record or self._shared.version_of(RECORD_FILE) != self._record_version:
             self._shared.write(RECORD_FILE, encode_record(record))
             self.record, self._record_version = record, self._shared.version_of(RECORD_FILE)
-
-
-def _after(update: Update, outcome: Outcome, now_us: int) -> Update:
-    """Returns an update in the state that follows an outcome."""
-    transition = TRANSITIONS[update.state, outcome]
-    return replace(
-        update,
-        state=transition.to,
-        reason=transition.description if outcome is Outcome.UNDONE else update.reason,
-        change_us=now_us,
-        interruptions=0,
-        soak_start_us=now_us if transition.to is State.SOAKING else update.soak_start_us,
-    )
 
 
 def _without_staging(record: Record) -> Record:

@@ -36,6 +36,8 @@ class Setup:
     version: str = ""
     updater: str = REMOVED
     environment: dict[str, str] = field(default_factory=dict)
+    #: As in the manifest.
+    before_change: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,9 +83,11 @@ class Installation:
     def settings(self, setup: Setup) -> ComponentSettings:
         """Returns the settings that the owner would have written for a release."""
         own = {"DIRECTORY": str(self._directory), "SOUVERIX_ADDED": "1"}
+        hook = self._directory / "current" / setup.before_change
         return ComponentSettings(
             updater=setup.updater,
             environment=setup.environment | own,
+            before_change=str(hook) if setup.before_change else "",
             config_directory=str(self._directory / "config"),
             inspect_interval_s=self._allowed.inspect_interval_s,
             start_timeout_s=self._allowed.start_timeout_s,

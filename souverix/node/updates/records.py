@@ -92,11 +92,6 @@ class Target:
     command: str = ""
     #: What holds again after the command. None: nothing.
     standing: Target | None = None
-    #: Name of the configuration, for people.
-    config_name: str = ""
-    #: Policy from which it comes, and its version.
-    policy: str = ""
-    policy_version: str = ""
     #: Names the attempt of a rollout that asks for it. Empty: none does, and the next two do not apply.
     attempt: str = ""
     #: How long the component is watched after it came up.
@@ -105,6 +100,8 @@ class Target:
     group: tuple[str, ...] = ()
     #: Why the node must not go back from this version by itself. Empty: it may.
     no_way_back: str = ""
+    #: The reasons why a downgrade must not cross certain versions, by version.
+    irreversible_versions: dict[str, str] = field(default_factory=dict)
     #: The node's labels, for templates. None: not known, so those of the files in force stay.
     labels: dict[str, str] | None = None
     #: Only of a way back: the `MeasuredFiles.generation` to restore.
@@ -291,7 +288,10 @@ class Update:
     def summary(self) -> Update:
         """The update without its configurations and signatures."""
         labels = labels_among(self.label_names, self.target.labels) or None
-        target, previous = replace(self.target, labels=labels), self.previous
+        target, previous = (
+            replace(self.target, labels=labels, irreversible_versions={}),
+            self.previous,
+        )
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,

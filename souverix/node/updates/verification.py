@@ -149,7 +149,8 @@ class ReleaseGate:
 
     def inputs_of(self, target: Target) -> str:
         """Returns a digest of what decides about a target. If it changes, a refused target is verified again."""
-        inputs = (target.version, target.release, self._pins, self._versions)
+        irreversible = sorted(target.irreversible_versions)
+        inputs = (target.version, target.release, irreversible, self._pins, self._versions)
         return hashlib.sha256(ascii(inputs).encode()).hexdigest()
 
     def admit(

@@ -13,10 +13,11 @@ from dataclasses import dataclass
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp
 from souverix.node.errors import CommandRefused
-from souverix.node.work.applier import Applier, Output, check_apply_config
+from souverix.node.work.applier import Applier, Output
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.scripts import Scripts
+from souverix.node.work.targets import check_apply_config
 from souverix.v1 import lifecycle_pb2
 
 MAX_PING_BYTES = 1024

@@ -1,44 +1,41 @@
 """Puts configurations, policies and versions in force: by command, or because the node's domain corrects drift.
 
-Components are changed by their updating process (`souverix.node.work.components`). If the node's own version and
-configuration belong to none of them, the configuration is kept as a file for other programs
-(`souverix.node.storage.configuration`).
+The updater service changes managed components (`souverix.node.work.components`). For a component without an updater,
+the agent only stores the configuration as a file (`souverix.node.storage.configuration`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
+import json
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-
-from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import first_set, timestamp
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
-from souverix.node.storage.configuration import DEFAULT_NAME, Policy, check_document
-from souverix.node.updates.records import RESTART, PayloadRef, Release, Target, Update
+from souverix.node.storage.configuration import Policy
+from souverix.node.updates.records import RESTART, Target, Update
 from souverix.node.updates.states import State
-from souverix.node.updates.updater import MAX_REASON
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import held_bytes
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.sent_secrets import SentSecrets
+from souverix.node.work.targets import targets_of
 from souverix.payloads.errors import (
     PayloadAbsent,
     PayloadError,
     PayloadPostponed,
     PayloadUnavailable,
 )
-from souverix.payloads.files import is_digest
 from souverix.tasks import first_done
-from souverix.trust.documents import Json, document_of, sha256_digest
+from souverix.trust.documents import Json
 from souverix.trust.secret_messages import desired_state_digest
 
 CHECK_S = 30.0
@@ -53,16 +50,13 @@ MAX_STALL_S = 600.0
 MAX_OUTAGE_S = 3600.0
 """The same while the node is cut off. It learns of no freeze meanwhile, and its maintenance window may end."""
 
-MAX_NAME_BYTES = 128
-"""Longest id of a policy, and longest version, in bytes, by the protocol."""
-
 Output = dict[str, Json]
-
-#: What is wanted of the node itself, or of one component.
-Part = action_pb2.ResolvedConfig | action_pb2.ResolvedComponent
 
 #: Brings a payload (its digest) into a directory. Raises PayloadError, OSError.
 Fetch = Callable[[str, Path], Awaitable[object]]
+
+#: Brings the named component to a target.
+Change = Callable[[str, Target], Awaitable[object]]
 
 
 class Applier:
@@ -86,6 +80,7 @@ class Applier:
         self._received = asyncio.Event()
         #: One change at a time: the desired state must not replace what a command is doing.
         self._lock = asyncio.Lock()
+        self._is_report_due = False
 
     @property
     def has_desired_state(self) -> bool:
@@ -110,25 +105,30 @@ class Applier:
 
         Raises CommandRefused, StateUnavailable, UpdateFailed.
         """
-        has_files = not self._components.main and (request.HasField("document") or request.policy)
         async with self._lock:
             refusal = self._admit_applications(request)
-            known = self._targets(request, command)
-            if not (known or has_files or any(e.updater for e in request.components.values())):
-                raise UpdateFailed("this node has no component whose version could change")
+            targets = self._targets(request, command)
+            effective = {
+                name: each
+                for name, each in targets.items()
+                if name in self._components.names or each.config
+            }
+            has_updater = any(each.updater for each in request.components.values())
+            if not (effective or has_updater or request.policy):
+                names = ", ".join(sorted(request.components))
+                raise UpdateFailed(f"this node has no updater for {names}")
             await self.secrets.wait_for(request)
-            for target in known.values():
+            for target in targets.values():
                 self._check_secrets(target.config)
-            if has_files:
-                self._store_files(request)
-            # No member of a group can begin without the content of the others.
-            await _for_each(
-                {name: each for name, each in known.items() if each.group}, self._fetched
-            )
-            await _for_each(known, self._update)
+            with self._applying(request, targets if request.is_desired_state else {}):
+                # No member of a group can begin without the content of the others.
+                await _for_each(
+                    {name: each for name, each in targets.items() if each.group}, self._fetched
+                )
+                await self._change_all(targets, self._update)
         if refusal:
             raise UpdateFailed(refusal)
-        return self._output(request)
+        return self._output(request, effective)
 
     async def restart(self, name: str, command: str) -> None:
         """Has the updater of a component restart it, once. `command` identifies the command, also after a restart.
@@ -176,14 +176,45 @@ class Applier:
     async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
         """Brings the node to its desired state where it differs."""
         await self.secrets.take(desired)
-        if not self._components.main:
-            self._reconcile_files(desired)
         refusal = self._admit_applications(desired)
         targets = self._targets(desired)
-        request = {name: targets.get(name, Target()) for name in self._components.names}
-        await _for_each(request, self._set_target)
+        withdrawn = dict.fromkeys(self._components.names, Target())
+        with self._applying(desired, targets):
+            await self._change_all(withdrawn | targets, self._set_target)
         if refusal:
             raise UpdateFailed(refusal)
+
+    @contextmanager
+    def _applying(
+        self, request: action_pb2.ResolvedConfig, declared: Mapping[str, Target]
+    ) -> Iterator[None]:
+        """Records the `declared` targets before a change and the policy after it, and reports the result once."""
+        store = self.reporter.configuration
+        existing = {*self._components.names, *self.reporter.unmanaged_names()}
+        self._is_report_due |= store.declared_values.record(declared, existing, self._config_hash)
+        try:
+            yield
+            policy = Policy(request.policy, request.policy_version) if request.policy else None
+            if (policy or request.components) and policy != store.last_applied()[0]:
+                store.follow(policy, self.reporter.clock.wall_us())
+                self._is_report_due = True
+        finally:
+            if self._is_report_due:
+                self.reporter.report_actual_state()
+                self._is_report_due = False
+
+    def _config_hash(self, name: str) -> str:
+        is_managed = name in self._components.names
+        return (self._components if is_managed else self.reporter.configuration).config_hash(name)
+
+    async def _change_all(self, targets: Mapping[str, Target], change_managed: Change) -> None:
+        async def change(name: str, target: Target) -> None:
+            if name in self._components.names:
+                await change_managed(name, target)
+            else:
+                self._store_document(name, target)
+
+        await _for_each(targets, change)
 
     def _admit_applications(self, request: action_pb2.ResolvedConfig) -> str:
         """Takes the components that are to be added. Returns why some cannot be added or removed; empty if all can."""
@@ -197,11 +228,10 @@ class Applier:
 
     def _targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
         """What those components should be that this node has, with the terms of a rollout. Raises CommandRefused."""
-        main, terms = self._components.main, request.terms
-        wanted = targets_of(request, main, command)
+        wanted, terms = targets_of(request, command), request.terms
         followed = {name: self._components.followed(name, wanted[name]) for name in sorted(wanted)}
         targets = {name: each for name, each in followed.items() if each is not None}
-        named = dict.fromkeys(name or main for name in terms.components)
+        named = dict.fromkeys(terms.components)
         group = tuple(name for name in named if name in targets and not targets[name].is_empty)
         for name in group if terms.attempt else ():
             targets[name] = replace(
@@ -210,7 +240,16 @@ class Applier:
                 soak_s=max(0.0, terms.soak_time.ToMilliseconds() / 1000),
                 group=group if len(group) > 1 else (),
             )
-        return targets
+        return targets | {
+            name: each for name, each in wanted.items() if self._is_for_unmanaged(name, each)
+        }
+
+    def _is_for_unmanaged(self, name: str, target: Target) -> bool:
+        """Returns whether a target is for a component without an updater, or creates one."""
+        if target.updater and not target.is_removal:
+            return False
+        may_create = bool(target.config) and not self._components.is_used
+        return may_create or name in self.reporter.unmanaged_names()
 
     async def _set_target(self, name: str, target: Target) -> None:
         current = self._components.target(name)
@@ -246,30 +285,19 @@ class Applier:
             self._components.fetching[name] = waiting
         return waiting
 
-    def _reconcile_files(self, desired: action_pb2.ResolvedConfig) -> None:
-        store, policy = self.reporter.configuration, _policy_of(desired)
-        is_followed = store.last_applied()[0] == policy
-        if desired.HasField("document"):
-            name = _name_in(desired)
-            if not (store.has(name, canonical_document(desired.document, name)) and is_followed):
-                self._store_files(desired)
-        elif policy is not None and not is_followed:
-            self._store_files(desired)
-
-    def _store_files(self, request: action_pb2.ResolvedConfig) -> None:
-        """Stores a configuration and its policy as files, and reports them."""
-        store, policy = self.reporter.configuration, _policy_of(request)
-        now_us = self.reporter.clock.wall_us()
-        if request.HasField("document"):
-            name = _name_in(request)
-            self._check_secrets(canonical_document(request.document, name).decode())
-            store.apply(name, document_of(request.document), now_us, policy)
-        elif policy is not None:
-            store.follow(policy, now_us)
-        output = self._output(request)
-        name = str(output.get("config_name") or request.policy)
-        self.reporter.events.emit("configuration_applied", name, output)
-        self.reporter.report_actual_state()
+    def _store_document(self, name: str, target: Target) -> None:
+        store = self.reporter.configuration
+        if target.is_removal:
+            if name in store.names:
+                store.remove(name)
+                self._is_report_due = True
+        elif target.config and target.config_hash != store.config_hash(name):
+            self._check_secrets(target.config)
+            document = json.loads(target.config, parse_int=float)
+            store.apply(name, document, self.reporter.clock.wall_us())
+            self._is_report_due = True
+            values = {"component": name, "config_hash": target.config_hash}
+            self.reporter.events.emit("configuration_applied", name, values)
 
     async def _update(self, name: str, target: Target) -> Update | None:
         """Brings a component to a target once. Afterwards, the desired state of the domain holds again.
@@ -359,29 +387,27 @@ class Applier:
             raise UpdateFailed(reason) from error
         return target
 
-    def _output(self, request: action_pb2.ResolvedConfig) -> Output:
-        output: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
-        if request.HasField("document"):
-            name = _name_in(request)
-            canonical = canonical_document(request.document, name)
-            output |= {"config_name": name, "config_hash": sha256_digest(canonical)}
+    def _output(self, request: action_pb2.ResolvedConfig, applied: Mapping[str, Target]) -> Output:
+        components: Output = {}
+        for name, target in applied.items():
+            version = target.version if name in self._components.names else ""
+            values = {"version": version, "config_hash": target.config_hash}
+            components[name] = {key: value for key, value in values.items() if value}
+        apply_time = timestamp(self.reporter.clock.wall_us()).ToJsonString()
+        output: Output = {"apply_time": apply_time, "components": components}
         if request.policy:
             output |= {"policy": request.policy, "policy_version": request.policy_version}
-        if request.target_version and self._components.main:
-            output["version"] = request.target_version
         ignored = sorted(
             name
             for name, each in request.components.items()
-            if not (each.updater or self._components.followed(name, Target()))
+            if not (each.updater or name in applied)
         )
         if ignored:
             output["ignored_components"] = [*ignored]
         return output
 
 
-async def _for_each(
-    targets: Mapping[str, Target], change: Callable[[str, Target], Awaitable[object]]
-) -> None:
+async def _for_each(targets: Mapping[str, Target], change: Change) -> None:
     """Changes components at the same time, because the content of a version can take hours to arrive.
 
     Raises UpdateFailed, which names those that failed, and other errors as they are.
@@ -396,102 +422,3 @@ async def _for_each(
             raise result
     if failures:
         raise UpdateFailed("; ".join(failures))
-
-
-def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
-    """Raises CommandRefused if a configuration, policy or version cannot be applied by any node."""
-    if not (_is_about_node(request) or request.components):
-        raise CommandRefused("apply_config needs a document; an empty one is {}")
-    parts: list[Part] = [request, *request.components.values()]
-    for part in parts:
-        if part.HasField("document"):
-            canonical_document(part.document, _name_in(request))
-    _check_names(request)
-
-
-def _check_names(request: action_pb2.ResolvedConfig) -> None:
-    """Raises CommandRefused if a name or version cannot be passed on to an updater, or names a file outside of its
-    directory.
-    """
-    parts: list[Part] = [request, *request.components.values()]
-    for text in (request.policy, request.policy_version, *(part.target_version for part in parts)):
-        if len(text.encode()) > MAX_NAME_BYTES or not text.isprintable():
-            raise CommandRefused(
-                f"policies and versions have at most {MAX_NAME_BYTES} bytes each, all printable"
-            )
-    for part in parts:
-        content = part.release.content
-        named = filter(None, (part.payload_digest, part.release.digest, content.image_id))
-        for digest in (*named, *(payload.digest for payload in content.payloads)):
-            if not is_digest(digest):
-                raise CommandRefused(f"{digest[:80]!r} is not a digest of a payload")
-
-
-def canonical_document(document: Struct, name: str) -> bytes:
-    """The canonical JSON of a document. Raises CommandRefused."""
-    try:
-        return check_document(name, document_of(document))
-    except ValueError as error:
-        raise CommandRefused(f"the document cannot be kept: {error}") from error
-
-
-def targets_of(
-    request: action_pb2.ResolvedConfig, main: str, command: str = ""
-) -> dict[str, Target]:
-    """What the components should be, by name. Raises CommandRefused.
-
-    What is wanted of the node itself is for the main component, unless something is wanted of that by its name.
-    """
-    _check_names(request)
-    parts: dict[str, Part] = {**request.components}
-    if main and _is_about_node(request):
-        parts.setdefault(main, request)
-    name = _name_in(request)
-    return {
-        component: Target(
-            version=part.target_version,
-            payload=part.payload_digest,
-            updater=getattr(part, "updater", ""),
-            release=_release_in(part),
-            no_way_back=part.release.no_way_back[:MAX_REASON],
-            config=canonical_document(part.document, name).decode()
-            if part.HasField("document")
-            else "",
-            config_name=name if part.HasField("document") else "",
-            labels=dict(request.labels.values) if request.HasField("labels") else None,
-            command=command,
-            policy=request.policy,
-            policy_version=request.policy_version,
-        )
-        for component, part in parts.items()
-    }
-
-
-def _release_in(part: Part) -> Release | None:
-    if not part.HasField("release"):
-        return None
-    release = part.release
-    return Release(
-        digest=release.digest,
-        image_id=release.content.image_id,
-        payloads=tuple(
-            PayloadRef(digest=payload.digest, size_bytes=payload.size_bytes)
-            for payload in release.content.payloads
-        ),
-        platform_list=release.platform_list,
-        signatures=tuple(base64.b64encode(document).decode() for document in release.signatures),
-        content_required=release.content_required,
-        refusal=release.refusal,
-    )
-
-
-def _is_about_node(request: action_pb2.ResolvedConfig) -> bool:
-    return request.HasField("document") or bool(request.policy or request.target_version)
-
-
-def _name_in(request: action_pb2.ResolvedConfig) -> str:
-    return request.config_name or DEFAULT_NAME
-
-
-def _policy_of(request: action_pb2.ResolvedConfig) -> Policy | None:
-    return Policy(request.policy, request.policy_version) if request.policy else None

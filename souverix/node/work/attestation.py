@@ -27,7 +27,7 @@ from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.tpm.errors import TpmError, TpmUnavailableError
-from souverix.trust.agent_proofs import SOFTWARE_SCHEME, Attester, statement_message
+from souverix.trust.agent_proofs import NOT_INSPECTED, SOFTWARE_SCHEME, Attester, statement_message
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import Credentials, write_file
 
@@ -149,21 +149,19 @@ class Attestations:
         )
 
     async def _measured_configuration(self) -> Register:
-        """The configuration in force: that of the component, if the node has one. Without parts: there is none.
-
-        Raises StateUnavailable if the component cannot be inspected: what is not known is no other configuration.
-        """
-        if self.components.main:
-            config = await self.components.configuration()
-            parts = (text_part(self.components.main, config),) if config else ()
-            return Register("configuration", parts)
-        try:
-            in_force = self.configuration.in_force()
-        except StateUnavailable:
-            return Register("configuration", (Part("unreadable", UNREADABLE),))
-        if in_force is None:
-            return Register("configuration", ())
-        return Register("configuration", (Part(in_force.name, _bytes_of(in_force.digest)),))
+        """Returns a register with one part for each component that has a configuration, sorted by name."""
+        managed = await self.components.configurations()
+        parts = [
+            Part(name, NOT_INSPECTED) if config is None else text_part(name, config)
+            for name, config in managed.items()
+            if config != ""
+        ]
+        parts += [
+            Part(name, _bytes_of(self.configuration.config_hash(name)) or UNREADABLE)
+            for name in self.configuration.names
+            if name not in managed
+        ]
+        return Register("configuration", tuple(sorted(parts, key=lambda part: part.name)))
 
     def _measured_packages(self) -> Register:
         """The digest of the host's SBOM."""

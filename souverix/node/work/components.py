@@ -82,7 +82,6 @@ class Components:
         self,
         state_dir: Path,
         declared: Mapping[str, ComponentSettings],
-        component_type: str,
         updaters: Sequence[str] = (),
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
@@ -92,10 +91,6 @@ class Components:
         self.applications = ApplicationNames(state_dir, declared, updaters)
         #: Whether the node has components, or may get some.
         self.is_used = bool(self.names or updaters)
-        only = self._own[0] if len(self._own) == 1 else ""
-        main = component_type or only
-        #: The component to which the node's version and configuration belong. Empty: none.
-        self.main = main if main in declared else ""
         #: For each component, the update for which the content is not here yet.
         self.fetching: dict[str, Update] = {}
         #: For each component, the version whose content is fetched ahead (`souverix.node.work.upcoming`).
@@ -173,21 +168,30 @@ class Components:
         measured = self._record(name).measured
         return measured is not None and replace(measured, files=None).fits(target)
 
-    async def configuration(self) -> str:
-        """The main component's configuration in canonical JSON, as it was last inspected; empty if it has none.
+    def match_targets(self) -> bool:
+        """Returns whether every component that has a target matches it."""
+        targets = ((name, self._known_target(name)) for name in self.names)
+        return all(target.is_empty or self.fits(name, target) for name, target in targets)
 
-        Waits if nothing is known of the component now. Raises StateUnavailable if that lasts.
+    def config_hash(self, name: str) -> str:
+        """Returns the hash of a component's configuration, or an empty string if none is known."""
+        measured = self._record(name).measured
+        return sha256_digest(measured.config.encode()) if measured and measured.config else ""
+
+    async def configurations(self) -> dict[str, str | None]:
+        """Returns each component's last inspected configuration in canonical JSON, or an empty string if it has none.
+
+        Waits up to INSPECTION_WAIT_S for pending inspections. A component that is still unknown maps to None.
         """
-        record = self._record(self.main)
         end_s = time.monotonic() + INSPECTION_WAIT_S
-        while record.measured is None:
-            if time.monotonic() > end_s:
-                raise StateUnavailable(
-                    f"component {self.main}: {record.problem or 'not inspected'}"
-                )
+        while True:
+            found = {
+                name: record.measured.config if record.measured else None
+                for name, record in self._records().items()
+            }
+            if None not in found.values() or time.monotonic() > end_s:
+                return found
             await asyncio.sleep(POLL_S)
-            record = self._record(self.main)
-        return record.measured.config
 
     def configurations_in_use(self) -> Iterator[str]:
         """Yields the configurations that the components have, are to get, or may go back to. Some are empty."""
@@ -267,13 +271,12 @@ class Components:
         return False
 
     def describe(self, state: node_pb2.ActualState) -> None:
-        """Adds the components to a report. What the main one runs is what the node runs."""
+        """Adds the components to a report."""
         state.applications.CopyFrom(
             node_pb2.AllowedApplications(updaters=self.applications.updaters)
         )
         if not self.is_used:
             return
-        state.main_component = self.main
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)
@@ -283,25 +286,10 @@ class Components:
                 component.digest = ""  # Nobody would notice a change.
                 component.health = _UNKNOWN
                 component.health_reason = "no process updates the components"
-            if name == self.main:
-                self._describe_main(state, record)
+            last = record.soaking or next(iter(record.history), None)
+            if last and last.change_us > state.last_applied_time.ToMicroseconds():
+                state.last_applied_time.CopyFrom(timestamp(last.change_us))
         _aggregate_health(state)
-
-    def _describe_main(self, state: node_pb2.ActualState, record: Record) -> None:
-        for field in ("reported_version", "configuration", "config_name", "config_hash"):
-            state.ClearField(field)
-        measured, target = record.measured, self._known_target(self.main)
-        if measured is None:
-            return
-        state.reported_version = measured.version
-        if measured.config:
-            state.configuration.CopyFrom(struct_of(json.loads(measured.config)))
-            state.config_hash = sha256_digest(measured.config.encode())
-        if not target.is_empty and measured.fits(target):
-            state.config_name = target.config_name if target.config else ""
-            state.policy, state.policy_version = target.policy, target.policy_version
-        if last := record.soaking or next(iter(record.history), None):
-            state.last_applied_time.CopyFrom(timestamp(last.change_us))
 
     async def run(
         self, stop: asyncio.Event, changed: Callable[[], None], ended: Callable[[str, Update], None]
@@ -458,6 +446,7 @@ def _fill(component: node_pb2.ComponentState, record: Record) -> None:
             component.files.label_names.extend(files.label_names)
             component.files.labels.update(files.labels)
         if measured.config:
+            component.configuration.CopyFrom(struct_of(json.loads(measured.config)))
             component.config_hash = sha256_digest(measured.config.encode())
     if record.verification is not None:
         component.verification.CopyFrom(verification_message(record.verification))

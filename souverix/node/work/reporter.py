@@ -17,7 +17,7 @@ from souverix.node.host.inventory import Host, Observed, change_digest, evaluate
 from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.configuration import Configuration, ConfigurationStore
+from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
@@ -45,7 +45,8 @@ class Reporter:
     identity: Identity
     backlog: Backlog
     configuration: ConfigurationStore
-    software_version: str
+    #: The components without an updater that the settings declare, with their versions.
+    unmanaged_versions: Mapping[str, str]
     clock: Clock
     chance: Callable[[], float]
     on_append: Callable[[], None]
@@ -148,36 +149,52 @@ class Reporter:
 
     def _actual_state(self) -> node_pb2.ActualState:
         health, reason = self._health
-        in_force: Configuration | None = None
-        try:
-            in_force = self.configuration.in_force()
-        except StateUnavailable as error:
-            health, reason = node_pb2.RUNTIME_HEALTH_DEGRADED, str(error)
-            self._log.error("configuration_unreadable", cause=error)
         state = node_pb2.ActualState(
-            reported_version=self.software_version,
             runtime=node_pb2.RuntimeState(health=health, health_reason=reason),
             report_time=timestamp(self.clock.wall_us()),
         )
         state.runtime.MergeFrom(self.host.runtime())
-        if in_force is not None:
-            state.configuration.CopyFrom(struct_of(in_force.document))
-            state.config_name, state.config_hash = in_force.name, in_force.digest
+        self._describe_unmanaged(state)
         policy, applied_us = self.configuration.last_applied()
-        if policy is not None:
+        if policy is not None and self.components.match_targets():
             state.policy, state.policy_version = policy.bundle, policy.version
         if applied_us is not None:
             state.last_applied_time.CopyFrom(timestamp(applied_us))
         self.components.describe(state)
+        state.components.sort(key=lambda component: component.name)
+        self.configuration.declared_values.describe(state)
         self.describe(state)
         return state
 
+    def unmanaged_names(self) -> set[str]:
+        """Returns the names of the components without an updater. Raises StateUnavailable."""
+        return {*self.unmanaged_versions, *self.configuration.names} - {*self.components.names}
+
+    def _describe_unmanaged(self, state: node_pb2.ActualState) -> None:
+        state.stores_documents = not self.components.is_used
+        for name in sorted(self.unmanaged_names()):
+            version = self.unmanaged_versions.get(name, "")
+            component = state.components.add(name=name, version=version, is_unmanaged=True)
+            if name not in self.configuration.names:
+                continue
+            try:
+                stored = self.configuration.read(name)
+            except StateUnavailable as error:
+                state.runtime.health = node_pb2.RUNTIME_HEALTH_DEGRADED
+                state.runtime.health_reason = str(error)
+                self._log.error("configuration_unreadable", cause=error)
+            else:
+                component.configuration.CopyFrom(struct_of(stored.document))
+                component.config_hash = stored.digest
+
     def _truncate(self, state: node_pb2.ActualState) -> None:
-        """Leaves out what makes a report too large: first the configuration, whose hash stays, then measured values."""
+        """Shrinks an oversized report: drops the largest configurations but not their hashes, then measured values."""
         size_bytes = state.ByteSize()
         if size_bytes <= MAX_STATE_BYTES:
             return
-        state.ClearField("configuration")
+        for component in sorted(state.components, key=lambda each: -each.configuration.ByteSize()):
+            if state.ByteSize() > MAX_STATE_BYTES:
+                component.ClearField("configuration")
         if state.ByteSize() > MAX_STATE_BYTES:
             for component in state.components:
                 component.ClearField("values")

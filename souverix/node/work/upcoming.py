@@ -13,8 +13,9 @@ from souverix.node.clock import first_set
 from souverix.node.errors import AgentError
 from souverix.node.logs import EventLog
 from souverix.node.updates.states import FINAL
-from souverix.node.work.applier import Fetch, targets_of
+from souverix.node.work.applier import Fetch
 from souverix.node.work.components import Components
+from souverix.node.work.targets import targets_of
 from souverix.payloads.errors import PayloadError
 from souverix.tasks import first_done
 
@@ -44,9 +45,8 @@ class UpcomingContent:
         """Takes the versions to fetch, in place of the earlier ones. None: nothing."""
         components, targets = self._components, {}
         with suppress(AgentError):  # It is refused with a reason when it is desired.
-            targets = targets_of(upcoming, "") if upcoming is not None else {}
-        by_name = {name or components.main: target for name, target in sorted(targets.items())}
-        components.upcoming = {name: by_name[name] for name in components.names if name in by_name}
+            targets = targets_of(upcoming) if upcoming is not None else {}
+        components.upcoming = {name: targets[name] for name in components.names if name in targets}
         self._interrupted.set()
 
     async def run(self, stop: asyncio.Event) -> None:

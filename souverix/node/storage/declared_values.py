@@ -1,0 +1,67 @@
+"""Remembers which of a node's versions and configurations came from its desired state.
+
+The controller needs this when a policy stops declaring a value. It resets a configuration that a policy supplied, but
+not one from the machine image. It also withholds leftover configuration from a component that has lost its version.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+from souverix.node.storage.statedir import Database
+from souverix.node.updates.records import Target
+from souverix.v1 import node_pb2
+
+MAX_CONFIG_HASHES = 8
+"""Configurations remembered per component. A rollback returns to one of the most recent."""
+
+
+class _Declared(NamedTuple):
+    has_version: bool
+    #: Most recently used first.
+    config_hashes: list[str]
+
+
+class DeclaredValues:
+    """The declared values of one node's components. Methods raise StateUnavailable."""
+
+    def __init__(self, database: Database, node: str) -> None:
+        self._database, self._node = database, node
+        stored = json.loads(database.node(node)["declared_values"] or "{}")
+        self._components = {name: _Declared(*values) for name, values in stored.items()}
+
+    def record(
+        self,
+        targets: Mapping[str, Target],
+        existing: Collection[str],
+        config_hash_of: Callable[[str], str],
+    ) -> bool:
+        """Durably records the targets of a desired state, and returns whether anything changed.
+
+        Other components are forgotten unless they are in `existing`. `config_hash_of` returns the hash of the
+        configuration that a component uses now, which is never evicted.
+        """
+        components = {name: each for name, each in self._components.items() if name in existing}
+        for name, target in targets.items():
+            has_version, hashes = components.pop(name, _Declared(False, []))
+            if target.config and target.config_hash not in hashes:
+                in_use_first = sorted(hashes, key=config_hash_of(name).__ne__)
+                hashes = [target.config_hash, *in_use_first][:MAX_CONFIG_HASHES]
+            if not target.is_removal:
+                components[name] = _Declared(has_version or bool(target.version), hashes)
+        if components == self._components:
+            return False
+        self._database.change_node(self._node, declared_values=json.dumps(components))
+        self._components = components
+        return True
+
+    def describe(self, state: node_pb2.ActualState) -> None:
+        """Marks the declared values in a report."""
+        for component in state.components:
+            if declared := self._components.get(component.name):
+                component.version_was_declared = declared.has_version
+                component.configuration_was_declared = (
+                    component.config_hash in declared.config_hashes
+                )
