@@ -82,6 +82,8 @@ def job_of_key(key: Key) -> tuple[str, str] | None:
     match collection, name.split("."):
         case "jobs", _:
             return key.domain, name
-        case "marks", [owner, job_id, uid] if uid.startswith(_UID_PREFIX):
+        case "revisions", [job_id, uid] if uid.startswith(_UID_PREFIX):
+            return key.domain, job_id
+        case "stops", [owner, job_id, uid] if uid.startswith(_UID_PREFIX):
             return owner, job_id
     return None

@@ -1,0 +1,453 @@
+"""Reads the revisions of a policy, and decides which of them apply in a domain.
+
+- The *latest* revision is the policy as written.
+- The *current* revision is the newest approved one. It defines the desired state.
+- The *stable* revision is the newest approved one that has passed all waves. An unstaged revision has no waves.
+- The *target* is the current revision, or the stable one if the current one was aborted.
+- The *baseline* is the newest approved unstaged revision. Nodes hold it without a pin.
+
+Approval requirements and stops differ between domains, so a history is always read for one domain.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex, RevisionRecord
+
+from controller.fleet.facts import Facts, authority_in, exists, resource_name, state_of
+from controller.fleet.revisions.approvals import required_since_ms
+from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
+from controller.fleet.twin.domain_rules import path_to
+from federation.events.aspects import (
+    APPROVAL_REQUIREMENT,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    POLICY,
+    POLICY_HISTORY,
+    POLICY_REVISION,
+    ROLLOUT_MARKS,
+)
+from federation.events.codec import Write
+from federation.events.identifiers import B, Key
+from federation.events.merge import Siblings
+from federation.state.scan import Scan
+from federation.state.state import State
+from federation.state.table import Table
+from souverix.v1.policy_pb2 import PolicySpec
+from souverix.v1.rollout_pb2 import RolloutStrategy
+
+#: The aspects that change a history, besides the existence of policies and the specs of domains.
+REVISION_ASPECTS: Final = frozenset(
+    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, APPROVAL_REQUIREMENT}
+)
+
+#: The fields of a policy that are rolled out. All others apply immediately.
+SNAPSHOT_FIELDS: Final = (
+    "components",
+    "configuration_mode",
+    "version",
+    "tags",
+    "priority",
+    "enforced",
+)
+
+
+@dataclass(frozen=True, eq=False)
+class Revision:
+    """One revision as a domain sees it. Its messages are shared, and must not be modified."""
+
+    owner: str
+    policy: str
+    id: str
+    record: RevisionRecord
+    marks: Marks
+    #: Whether the revision lost a conflict.
+    is_loser: bool
+    #: Whether it was written under autonomy, in place of the master-of-record.
+    is_autonomous: bool
+    #: Since when the domain has required approval. None if it does not.
+    required_since_ms: int | None
+
+    @property
+    def generation(self) -> int:
+        """The number in the ID. Concurrent edits can share it."""
+        return generation_of(self.id)
+
+    @property
+    def rollout(self) -> RolloutId:
+        """Identifies the revision's marks."""
+        return RolloutId(self.owner, self.policy, self.id)
+
+    @cached_property
+    def spec(self) -> PolicySpec:
+        """The snapshot, with the strategy at the time of the edit."""
+        return self.record.spec
+
+    @cached_property
+    def is_staged(self) -> bool:
+        """Whether the policy had a strategy."""
+        return self.spec.HasField("strategy")
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether the revision deletes the policy."""
+        return self.record.deleted
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the revision repeats the previous one for the nodes on which that failed."""
+        return self.record.is_retry
+
+    @property
+    def skips_waves(self) -> bool:
+        """Whether all waves are open from the start."""
+        return self.record.skip_waves
+
+    @cached_property
+    def time_ms(self) -> int:
+        """When the revision was approved, or else written."""
+        approval = self.marks.approval
+        return (approval.approve_time if approval else self.record.create_time).ToMilliseconds()
+
+    @cached_property
+    def stable_ms(self) -> int | None:
+        """Since when the revision has had no wave left to pass, whether or not it is approved."""
+        return self.marks.stable_ms if self.is_staged else self.record.create_time.ToMilliseconds()
+
+    @property
+    def is_under_review(self) -> bool:
+        """Whether changes to the strategy and emergency overrides take effect only with an approval."""
+        is_required = self.record.needs_approval or self.required_since_ms is not None
+        return is_required or self.marks.approval is not None
+
+    @cached_property
+    def is_approved(self) -> bool:
+        """Whether the revision has an approval, or needs none in the domain."""
+        if self.marks.approval is not None or self.record.needs_approval:
+            return self.marks.approval is not None
+        if self.required_since_ms is None or self.marks.is_exempt:
+            return True
+        return self.stable_ms is not None and self.stable_ms < self.required_since_ms
+
+    @property
+    def is_stable(self) -> bool:
+        """Whether the revision is approved and has passed all waves."""
+        return self.is_approved and self.stable_ms is not None
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the revision was aborted. An abort of a stable revision is only a pause."""
+        return self.stable_ms is None and self.marks.has_abort
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a pause or an abort keeps further nodes from starting the revision."""
+        return self.marks.is_paused
+
+    @property
+    def emergency(self) -> EmergencyOverride | None:
+        """The effective emergency override, if any."""
+        return self.marks.approved_emergency if self.is_under_review else self.marks.emergency
+
+
+@dataclass(frozen=True, eq=False)
+class PolicyHistory:
+    """A policy and its revisions as one domain sees them. Its messages are shared, and must not be modified."""
+
+    owner: str
+    policy: str
+    domain: str
+    #: The last written spec, even if the policy is deleted.
+    last_spec: PolicySpec
+    exists: bool
+    index: RevisionIndex
+    #: The retained revisions that have arrived here, newest first.
+    revisions: tuple[Revision, ...]
+    _specs: dict[str, PolicySpec] = field(default_factory=dict, repr=False)
+
+    @property
+    def subject(self) -> str:
+        """The subject of the policy's facts."""
+        return f"policies/{self.policy}"
+
+    @cached_property
+    def name(self) -> str:
+        """The policy's resource name."""
+        return resource_name(self.owner, self.subject)
+
+    @property
+    def spec(self) -> PolicySpec | None:
+        """The spec as written, or None if the policy is deleted."""
+        return self.last_spec if self.exists else None
+
+    @cached_property
+    def latest(self) -> Revision | None:
+        """The newest revision."""
+        return next(iter(self.revisions), None)
+
+    @cached_property
+    def current(self) -> Revision | None:
+        """The newest approved revision."""
+        return next(self._eligible(), None)
+
+    @cached_property
+    def stable(self) -> Revision | None:
+        """The newest stable revision."""
+        return next((each for each in self._eligible() if each.is_stable), None)
+
+    @cached_property
+    def baseline(self) -> Revision | None:
+        """The newest approved unstaged revision."""
+        return next((each for each in self._eligible() if not each.is_staged), None)
+
+    @cached_property
+    def target(self) -> Revision | None:
+        """The revision to which nodes are moving."""
+        return self.stable if self.current and self.current.is_aborted else self.current
+
+    @cached_property
+    def is_staged(self) -> bool:
+        """Whether the current revision is staged."""
+        return self.current is not None and self.current.is_staged
+
+    @cached_property
+    def strategy(self) -> RolloutStrategy:
+        """The effective strategy: the one in the spec, unless that awaits approval."""
+        current = self.current
+        if current is None or (current is self.latest and not current.is_under_review):
+            return self.last_spec.strategy
+        return (current.marks.approval or current.spec).strategy
+
+    @cached_property
+    def awaits_approval(self) -> bool:
+        """Whether the latest revision, its strategy or its emergency override is waiting for approval."""
+        latest = self.latest
+        return latest is not None and (
+            not latest.is_approved
+            or self.strategy != self.last_spec.strategy
+            or latest.emergency != latest.marks.emergency
+        )
+
+    def find(self, revision_id: str) -> Revision | None:
+        """Returns a retained revision, or None. `revision_of` also finds the others."""
+        return next((each for each in self.revisions if each.id == revision_id), None)
+
+    def is_older(self, one: Revision, other: Revision) -> bool:
+        """Returns whether `one` precedes `other`."""
+        ids = [each.id for each in self.revisions]
+        if one.id in ids and other.id in ids:
+            return ids.index(one.id) > ids.index(other.id)
+        return (one.generation, one.id in ids) < (other.generation, other.id in ids)
+
+    def spec_of(self, revision: Revision) -> PolicySpec:
+        """Returns the snapshot of a revision, combined with the fields that apply immediately."""
+        if revision.id not in self._specs:
+            base = PolicySpec() if revision.is_deletion else self.last_spec
+            self._specs[revision.id] = with_snapshot(base, revision.spec)
+        return self._specs[revision.id]
+
+    def _eligible(self) -> Iterator[Revision]:
+        """Yields the revisions that nodes may get, newest first.
+
+        A conflict loser counts as an earlier edit, because nodes may already run it. The exception is an unstaged edit
+        by a disconnected zone: it would reach all other nodes at once, although it lost.
+        """
+        for each in self.revisions:
+            is_discarded = each.is_loser and each.is_autonomous and not each.is_staged
+            if each.is_approved and not is_discarded:
+                yield each
+
+
+def history_of(facts: Facts, owner: str, policy: str, domain: str = "") -> PolicyHistory:
+    """Returns the history of a policy as `domain` sees it; by default, as the policy's own domain does.
+
+    The result is cached: the same object is returned until one of the facts behind it changes.
+    """
+    domain = domain or owner
+    cache = _CACHES.setdefault(state_of(facts).table, {})
+    cached = cache.get((owner, policy, domain))
+    if cached is not None and cached[1].are_same_in(facts):
+        return cached[0]
+    recorder = _Recorder(facts, domain)
+    history = _read(recorder, owner, policy, domain)
+    if recorder.inputs.are_same_in(state_of(facts)):
+        cache[owner, policy, domain] = history, recorder.inputs
+    return history
+
+
+def histories_in(facts: Facts, owner: str, domain: str = "") -> list[PolicyHistory]:
+    """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
+    subjects = sorted(state_of(facts).subjects_of(owner, "policies"))
+    return [history_of(facts, owner, each.partition("/")[2], domain) for each in subjects]
+
+
+def histories_along(facts: Facts, domain: str) -> list[PolicyHistory]:
+    """Returns the histories of all policies that a domain declares or inherits, from the root down."""
+    return [each for owner in path_to(facts, domain) for each in histories_in(facts, owner, domain)]
+
+
+def revision_of(facts: Facts, history: PolicyHistory, revision_id: str) -> Revision | None:
+    """Returns any revision of a policy, retained or not, or None if it has not arrived here."""
+    return history.find(revision_id) or next(
+        _revisions(facts, history.owner, history.policy, history.domain, [revision_id]), None
+    )
+
+
+def policy_of_key(key: Key) -> tuple[str, str] | None:
+    """Returns the domain and ID of the policy that a key belongs to, or None. Marks can also belong to a job."""
+    kind, _, rest = key.subject.partition("/")
+    if kind in ("policies", "revisions"):
+        return key.domain, rest.partition(".")[0]
+    if kind == "stops":
+        owner, _, rest = rest.partition(".")
+        return owner, rest.partition(".")[0]
+    return None
+
+
+def keys_of(state: State, domain: str) -> list[Key]:
+    """Returns all keys in a domain from which histories are read."""
+    keys: list[Key] = [
+        Key(domain, f"domains/{domain}", each)
+        for each in (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
+    ]
+    for kind, aspects in (
+        ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
+        ("revisions", (POLICY_REVISION, ROLLOUT_MARKS)),
+        ("stops", (ROLLOUT_MARKS,)),
+    ):
+        keys += (Key(domain, s, each) for s in state.subjects_of(domain, kind) for each in aspects)
+    return keys
+
+
+def with_snapshot(spec: PolicySpec, source: PolicySpec) -> PolicySpec:
+    """Returns a copy of `spec` that has the `SNAPSHOT_FIELDS` of `source`."""
+    result = copy.deepcopy(spec)
+    for name in SNAPSHOT_FIELDS:
+        result.ClearField(name)
+    result.MergeFrom(PolicySpec(**{name: getattr(source, name) for name in SNAPSHOT_FIELDS}))
+    return result
+
+
+def spec_digest(spec: PolicySpec | None) -> bytes:
+    """Returns the `RevisionIndex.spec_digest` of a spec; None stands for a deletion."""
+    if spec is None:
+        return b""
+    return hashlib.sha256(spec.SerializeToString(deterministic=True)).digest()[:16]
+
+
+def generation_of(revision_id: str) -> int:
+    """Returns the number in a revision ID, or 0 if the ID is malformed."""
+    digits = revision_id.partition("-")[0]
+    return int(digits) if digits.isdecimal() and len(digits) < 20 else 0
+
+
+def _read(facts: Facts, owner: str, policy: str, domain: str) -> PolicyHistory:
+    subject = f"policies/{policy}"
+    spec = POLICY.read(facts, owner, subject)
+    is_live = spec is not None and exists(facts, owner, subject)
+    writes = facts.siblings(Key(owner, subject, POLICY_HISTORY))
+    index = _merged_index(writes, spec if is_live else None)
+    revisions = tuple(_revisions(facts, owner, policy, domain, index.revisions, index.losers))
+    return PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions)
+
+
+def _revisions(
+    facts: Facts,
+    owner: str,
+    policy: str,
+    domain: str,
+    ids: Iterable[str],
+    losers: Iterable[str] = (),
+) -> Iterator[Revision]:
+    since_ms, lost = required_since_ms(facts, domain), set(losers)
+    for each in ids:
+        rollout = RolloutId(owner, policy, each)
+        if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
+            marks = marks_of(facts, rollout, domain)
+            yield Revision(*rollout, write.body(), marks, each in lost, write.unconfirmed, since_ms)
+
+
+def _merged_index(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:
+    """Merges the indexes of concurrent edits, as if the losing edits had come before the one that wrote `spec`.
+
+    The winner is recognized by its spec, so the order follows whichever conflict strategy chose that spec.
+    """
+    indexes = [each.body() for each in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)]
+    if len(indexes) < 2:
+        return indexes[0] if indexes else RevisionIndex()
+    digest = spec_digest(spec)
+    winner, *others = sorted(indexes, key=lambda each: each.spec_digest != digest)
+    order, losers = list(winner.revisions), {lost for each in indexes for lost in each.losers}
+    for other in others:
+        ids = list(other.revisions)
+        fork = next((n for n, each in enumerate(ids) if each in order), len(ids))
+        position = max(1, order.index(ids[fork])) if fork < len(ids) else len(order)
+        order[position:position] = ids[:fork]
+        losers.update(ids[:fork])
+    return RevisionIndex(
+        spec_digest=winner.spec_digest,
+        revisions=order,
+        losers=[each for each in order[1:] if each in losers],
+        authors=dict.fromkeys(author for each in (*others, winner) for author in each.authors),
+    )
+
+
+class _Inputs:
+    """The facts from which a history was computed."""
+
+    def __init__(self, domain: str, path: Iterable[str]) -> None:
+        self.siblings: dict[Key, Siblings] = {}
+        #: The winners of conflicts, which can change without a write to their key.
+        self.winners: dict[Key, Write | None] = {}
+        self._domain, self._path = domain, tuple(path)
+        self._verified_offset = -1
+
+    def are_same_in(self, facts: Facts) -> bool:
+        """Returns whether `facts` would give the same history. The committed state is compared once per commit."""
+        state = state_of(facts)
+        if not isinstance(facts, State | Scan):
+            return self._match(facts)
+        if self._verified_offset != state.next_offset and self._match(state):
+            self._verified_offset = state.next_offset
+        return self._verified_offset == state.next_offset
+
+    def _match(self, facts: Facts) -> bool:
+        return (
+            list(map(facts.siblings, self.siblings)) == list(self.siblings.values())
+            and all(facts.winner(key) == write for key, write in self.winners.items())
+            and (authority_in(facts).path_of(self._domain) or ()) == self._path
+        )
+
+
+class _Recorder:
+    """`Facts` that remember what was read from them."""
+
+    def __init__(self, facts: Facts, domain: str) -> None:
+        self.state, self.authority = state_of(facts), authority_in(facts)
+        self.inputs = _Inputs(domain, self.authority.path_of(domain) or ())
+        self._facts = facts
+
+    def siblings(self, key: Key[B]) -> Siblings[B]:
+        """See `Facts.siblings`."""
+        siblings = self.inputs.siblings[key] = self._facts.siblings(key)
+        return siblings
+
+    def winner(self, key: Key[B]) -> Write[B] | None:
+        """See `Facts.winner`."""
+        winner = self._facts.winner(key)
+        if len(self.siblings(key)) > 1:
+            self.inputs.winners[key] = winner
+        return winner
+
+
+#: The histories of each state, by owner, policy and domain. A rebuilt state has a new table, and so an empty cache.
+_CACHES: Final = WeakKeyDictionary[
+    Table, dict[tuple[str, str, str], tuple[PolicyHistory, _Inputs]]
+]()
