@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from controller.fleet.assignment.evidence import REACTION_MS, observe
+from controller.fleet.assignment.report import Report
+from controller.fleet.assignment.states import Observation, State
 from controller.fleet.facts import timestamp
-from controller.fleet.layers.attempts import id_of
-from controller.fleet.rollout.attempts import TRANSITIONS, Limits, Observation, State
-from controller.fleet.rollout.evidence import REACTION_MS, observe
-from controller.fleet.rollout.wanted import Report
-from souverix.internal.v1 import facts_pb2
+from controller.fleet.rollout.strategy import Limits
+from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import node_pb2
 
 BEGAN_MS = 1_000_000
@@ -20,17 +20,18 @@ DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 UNKNOWN = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 
-def attempt(
+def step(
     state: State = State.UPDATING, since_ms: int = 0, known: node_pb2.RuntimeHealth = OK
-) -> facts_pb2.Attempt:
-    """An attempt to bring version 2.0 to a node. It has been in its state since `since_ms` after it began."""
-    return facts_pb2.Attempt(
+) -> assignment_pb2.Step:
+    """A step to bring version 2.0 to a node. It has been in its state since `since_ms` after it began."""
+    return assignment_pb2.Step(
         state=state.value,  # type: ignore[arg-type]
-        begin_time=timestamp(BEGAN_MS),
+        id="step-1",
+        start_time=timestamp(BEGAN_MS),
         update_time=timestamp(BEGAN_MS + since_ms),
         known_report_time=timestamp(BEGAN_MS - 1),
         known_health=known,
-        wanted=[facts_pb2.WantedComponent(version="2.0")],
+        components=[assignment_pb2.StepComponent(name="gateway", version="2.0")],
     )
 
 
@@ -40,21 +41,20 @@ def report(
     health: node_pb2.RuntimeHealth = OK,
     update: node_pb2.UpdateState = node_pb2.UPDATE_STATE_UNSPECIFIED,
 ) -> node_pb2.ActualState:
-    """What the node reports at a time after the attempt began."""
+    """What the node reports at a time after the step began."""
     state = node_pb2.ActualState(
-        reported_version=version,
+        components=[{"name": "gateway", "version": version}],
         report_time=timestamp(BEGAN_MS + after_ms),
         runtime=node_pb2.RuntimeState(health=health),
     )
     if update:
-        component = state.components.add(name="gateway", version=version)
         start = timestamp(BEGAN_MS + after_ms)
-        component.updates.add(version="2.0", state=update, start_time=start)
+        state.components[0].updates.add(version="2.0", state=update, start_time=start)
     return state
 
 
 def seen(
-    attempt: facts_pb2.Attempt,
+    step: assignment_pb2.Step,
     report: node_pb2.ActualState,
     after_ms: int = 1000,
     *,
@@ -62,8 +62,8 @@ def seen(
 ) -> Observation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
     return observe(
-        attempt,
-        Report(report, "gateway"),
+        step,
+        Report(report),
         Limits(SOAK_MS, TIMEOUT_MS),
         BEGAN_MS + after_ms,
         live_since_ms,
@@ -73,7 +73,7 @@ def seen(
 @pytest.mark.parametrize(
     ("told", "expected"),
     [
-        (report(10), Observation.TARGET_IN_FORCE),
+        (report(10), Observation.TARGET_RUNNING),
         (report(-10), None),
         (report(10, version="1.0"), None),
         (report(10, health=UNKNOWN), None),
@@ -99,73 +99,66 @@ def seen(
 def test_only_the_measured_target_and_health_are_evidence(
     told: node_pb2.ActualState, expected: Observation | None
 ) -> None:
-    assert seen(attempt(), told) is expected
+    assert seen(step(), told) is expected
 
 
 def test_a_node_that_was_degraded_before_may_stay_so() -> None:
-    assert seen(attempt(known=DEGRADED), report(10, health=DEGRADED)) is Observation.TARGET_IN_FORCE
+    assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is Observation.TARGET_RUNNING
 
 
 def test_the_soak_time_begins_when_the_node_shows_the_target() -> None:
-    soaking = attempt(State.SOAKING, since_ms=50_000)
+    soaking = step(State.SOAKING, since_ms=50_000)
     assert seen(soaking, report(50_000), SOAK_MS) is None
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is Observation.SOAKED
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
 def test_a_linked_node_that_had_the_target_before_need_not_report_again() -> None:
-    assert seen(attempt(), report(-10), REACTION_MS - 1) is None
-    assert seen(attempt(), report(-10), REACTION_MS) is Observation.TARGET_IN_FORCE
-    assert seen(attempt(), report(-10), REACTION_MS, is_live=False) is None
-    assert seen(attempt(), report(-10, version="1.0"), REACTION_MS) is None
+    assert seen(step(), report(-10), REACTION_MS - 1) is None
+    assert seen(step(), report(-10), REACTION_MS) is Observation.TARGET_RUNNING
+    assert seen(step(), report(-10), REACTION_MS, is_live=False) is None
+    assert seen(step(), report(-10, version="1.0"), REACTION_MS) is None
 
 
 def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
     now_ms, limits = BEGAN_MS + 5 * REACTION_MS, Limits(SOAK_MS, TIMEOUT_MS)
     for linked_ms, expected in (
         (REACTION_MS - 1, None),
-        (REACTION_MS, Observation.TARGET_IN_FORCE),
+        (REACTION_MS, Observation.TARGET_RUNNING),
     ):
-        assert (
-            observe(attempt(), Report(report(-10), ""), limits, now_ms, now_ms - linked_ms)
-            is expected
-        )
+        assert observe(step(), Report(report(-10)), limits, now_ms, now_ms - linked_ms) is expected
 
 
 def test_an_earlier_update_to_the_target_that_failed_says_nothing_about_this_one() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    assert seen(attempt(), failed_before, REACTION_MS) is Observation.TARGET_IN_FORCE
+    assert seen(step(), failed_before, REACTION_MS) is Observation.TARGET_RUNNING
 
 
 def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
-    away = seen(attempt(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
-    unchanged = seen(attempt(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
+    away = seen(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
+    unchanged = seen(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
     assert (away, unchanged) == (Observation.OVERDUE, Observation.OVERDUE)
 
 
-def test_a_failure_is_final() -> None:
-    assert not {state for state, _ in TRANSITIONS} & {State.FAILED, State.SKIPPED}
-
-
-def test_an_update_counts_by_its_attempt_also_when_the_clock_of_the_node_was_set_back() -> None:
+def test_an_update_counts_by_its_step_also_when_the_clock_of_the_node_was_set_back() -> None:
     told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    told.components[0].updates[0].attempt = id_of(attempt())
-    assert seen(attempt(), told) is Observation.FELL_BACK
+    told.components[0].updates[0].attempt = step().id
+    assert seen(step(), told) is Observation.FELL_BACK
     later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     later.components[0].updates[0].attempt = "another"
-    assert seen(attempt(), later) is None
+    assert seen(step(), later) is None
 
 
 def test_a_node_that_watches_its_update_is_not_updated_yet() -> None:
     watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
-    assert seen(attempt(), watching) is Observation.TARGET_IN_FORCE
-    assert seen(attempt(State.SOAKING), watching, 2 * SOAK_MS) is None
+    assert seen(step(), watching) is Observation.TARGET_RUNNING
+    assert seen(step(State.SOAKING), watching, 2 * SOAK_MS) is None
 
 
-def test_one_failed_component_fails_the_attempt_when_all_have_gone_back() -> None:
-    both, told = attempt(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    both.wanted.add(name="db", version="2.1")
-    of_db = told.components.add(name="db").updates.add(version="2.1", attempt=id_of(both))
+def test_one_failed_component_fails_the_step_when_all_have_gone_back() -> None:
+    both, told = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    both.components.add(name="db", version="2.1")
+    of_db = told.components.add(name="db").updates.add(version="2.1", attempt=both.id)
     of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
     assert seen(both, told) is None
     of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
@@ -174,4 +167,4 @@ def test_one_failed_component_fails_the_attempt_when_all_have_gone_back() -> Non
 
 def test_a_node_that_had_failed_before_must_not_stay_so() -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
-    assert seen(attempt(known=failed), report(10, health=failed)) is Observation.UNHEALTHY
+    assert seen(step(known=failed), report(10, health=failed)) is Observation.UNHEALTHY

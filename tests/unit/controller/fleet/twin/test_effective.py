@@ -1,13 +1,13 @@
 from __future__ import annotations
 
 import pytest
+from controller.fleet.revisions.edits import write_policy
 
-from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.effective import EffectiveState, effective_state, policy_to_follow
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC, POLICY
-from souverix.internal.v1 import facts_pb2
+from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.components import app, app_of
+from tests.federation_fixture import ROOT, MemoryController, root_controller
 
 NODE = "nodes/n1"
 
@@ -24,19 +24,12 @@ def tree() -> MemoryController:
 def put_policy(
     tree: MemoryController, domain: str, policy_id: str = "base", **spec: object
 ) -> None:
-    def decide(p: object) -> None:
-        for aspect, body in (
-            (EXISTENCE, facts_pb2.Existence(exists=True)),
-            (POLICY, policy_pb2.PolicySpec(**spec)),  # type: ignore[arg-type]
-        ):
-            p.write(domain, f"policies/{policy_id}", aspect, body, principal="user:a")  # type: ignore[attr-defined]
-
-    tree.submit(decide)
+    body = policy_pb2.PolicySpec(**spec)  # type: ignore[arg-type]
+    tree.submit(lambda p: write_policy(p, domain, policy_id, body, principal="user:a"))
 
 
 def delete_policy(tree: MemoryController, domain: str) -> None:
-    gone = facts_pb2.Existence(exists=False)
-    tree.submit(lambda p: p.write(domain, "policies/base", EXISTENCE, gone, principal="user:a"))
+    tree.submit(lambda p: write_policy(p, domain, "base", None, principal="user:a"))
 
 
 def declare(tree: MemoryController, **desired: object) -> None:
@@ -55,16 +48,16 @@ def effective(tree: MemoryController) -> EffectiveState:
 
 def test_nearer_policy_overrides_and_the_farther_fills_in(tree: MemoryController) -> None:
     put_policy(
-        tree, ROOT, target_version="v1", constraints=node_pb2.Constraints(requires_online=True)
+        tree, ROOT, components=app("v1"), constraints=node_pb2.Constraints(requires_online=True)
     )
-    put_policy(tree, "region-a", target_version="v2")
+    put_policy(tree, "region-a", components=app("v2"))
 
     state = effective(tree)
 
-    assert state.desired.target_version == "v2"
+    assert app_of(state.desired).target_version == "v2"
     assert state.desired.constraints.requires_online
     assert state.decided_by == {
-        "target_version": "domains/region-a/policies/base",
+        "components.app.target_version": "domains/region-a/policies/base",
         "constraints": "domains/global/policies/base",
     }
 
@@ -72,38 +65,38 @@ def test_nearer_policy_overrides_and_the_farther_fills_in(tree: MemoryController
 def test_enforced_policy_above_overrides_policies_below_and_the_node(
     tree: MemoryController,
 ) -> None:
-    put_policy(tree, ROOT, target_version="v1", enforced=True)
-    put_policy(tree, "region-a", target_version="v2", enforced=True)
-    declare(tree, target_version="v3")
+    put_policy(tree, ROOT, components=app("v1"), enforced=True)
+    put_policy(tree, "region-a", components=app("v2"), enforced=True)
+    declare(tree, components=app("v3"))
 
-    assert effective(tree).desired.target_version == "v1"
+    assert app_of(effective(tree).desired).target_version == "v1"
 
 
 def test_nodes_own_declaration_is_the_nearest_level(tree: MemoryController) -> None:
-    put_policy(tree, "edge-a1", target_version="v1")
-    declare(tree, target_version="v3")
+    put_policy(tree, "edge-a1", components=app("v1"))
+    declare(tree, components=app("v3"))
 
     state = effective(tree)
 
-    assert state.desired.target_version == "v3"
-    assert state.decided_by == {"target_version": NODE}
+    assert app_of(state.desired).target_version == "v3"
+    assert state.decided_by == {"components.app.target_version": NODE}
 
 
 def test_policy_applies_to_nodes_with_all_its_tags(tree: MemoryController) -> None:
-    put_policy(tree, ROOT, target_version="v1", tags=["x", "y"])
+    put_policy(tree, ROOT, components=app("v1"), tags=["x", "y"])
     tag(tree, "x")
-    assert effective(tree).desired.target_version == ""
+    assert app_of(effective(tree).desired).target_version == ""
 
     tag(tree, "x", "y", "z")
-    assert effective(tree).desired.target_version == "v1"
+    assert app_of(effective(tree).desired).target_version == "v1"
 
 
 def test_named_bundle_is_the_nearest_of_its_id_and_leaves_only_enforced_ones_beside(
     tree: MemoryController,
 ) -> None:
-    put_policy(tree, ROOT, "gold", target_version="v1")
-    put_policy(tree, "region-a", "gold", target_version="v2")
-    put_policy(tree, "edge-a1", "other", target_version="v9")
+    put_policy(tree, ROOT, "gold", components=app("v1"))
+    put_policy(tree, "region-a", "gold", components=app("v2"))
+    put_policy(tree, "edge-a1", "other", components=app("v9"))
     put_policy(
         tree, ROOT, "law", enforced=True, constraints=node_pb2.Constraints(min_battery_pct=30)
     )
@@ -111,43 +104,41 @@ def test_named_bundle_is_the_nearest_of_its_id_and_leaves_only_enforced_ones_bes
 
     state = effective(tree)
 
-    assert state.desired.target_version == "v2"
+    assert app_of(state.desired).target_version == "v2"
     assert state.desired.constraints.min_battery_pct == 30
 
 
 def test_deleted_policy_governs_nothing(tree: MemoryController) -> None:
-    put_policy(tree, ROOT, target_version="v1")
+    put_policy(tree, ROOT, components=app("v1"))
     delete_policy(tree, ROOT)
 
     assert effective(tree).desired == node_pb2.DesiredState()
 
 
-def test_configuration_of_a_policy_comes_with_its_hash(tree: MemoryController) -> None:
-    spec = policy_pb2.PolicySpec(version="c7")
-    spec.configuration.update({"mode": "strict"})
-    put_policy(tree, ROOT, version="c7", configuration=spec.configuration)
+@pytest.mark.parametrize(
+    ("mode", "keys"), [("UNSPECIFIED", "ab"), ("MERGE", "ab"), ("REPLACE", "b")]
+)
+def test_configurations_merge_by_default(tree: MemoryController, mode: str, keys: str) -> None:
+    put_policy(tree, ROOT, components=app("", {"a": 1}))
+    declare(tree, components=app("", {"b": 2}), configuration_mode=f"CONFIGURATION_MODE_{mode}")
 
-    desired = effective(tree).desired
-
-    assert desired.configuration == spec.configuration
-    assert desired.config_name == "c7"
-    assert desired.config_hash == configuration_hash(spec.configuration)
+    assert set(app_of(effective(tree).desired).configuration) == set(keys)
 
 
 # Policies of one domain.
 
 
-def test_of_two_policies_of_one_domain_the_one_written_later_decides_whatever_its_name(
+def test_names_break_priority_ties_regardless_of_write_order(
     tree: MemoryController,
 ) -> None:
-    put_policy(tree, "edge-a1", "zz", target_version="v1")
+    put_policy(tree, "edge-a1", "zz", components=app("v1"))
     tree.now_ms += 1000
-    put_policy(tree, "edge-a1", "aa", target_version="v2")
-    assert effective(tree).desired.target_version == "v2"
+    put_policy(tree, "edge-a1", "aa", components=app("v2"))
+    assert app_of(effective(tree).desired).target_version == "v1"
     tree.now_ms += 1000
-    put_policy(tree, "edge-a1", "zz", target_version="v3")
+    put_policy(tree, "edge-a1", "zz", components=app("v3"))
     state = effective(tree)
-    assert state.desired.target_version == "v3"
+    assert app_of(state.desired).target_version == "v3"
     assert policy_to_follow(state) == state.policies[-1]
 
 
@@ -155,43 +146,30 @@ def test_a_policy_that_only_has_limits_is_not_one_to_follow(tree: MemoryControll
     limit = policy_pb2.ValueLimit(value="gateway.calls", max=100)
     put_policy(tree, "edge-a1", "limits", version="v1", value_limits=[limit])
     assert policy_to_follow(effective(tree)) is None
-    put_policy(tree, ROOT, "base", target_version="v1")
+    put_policy(tree, ROOT, "base", components=app("v1"))
     put_policy(tree, "edge-a1", "strict", drift_rules=drift_pb2.DriftRules())
     state = effective(tree)
     assert [at.policy for at in state.policies] == ["base", "limits", "strict"]
     assert policy_to_follow(state) == state.policies[0]
 
 
-def test_a_higher_priority_decides_over_a_later_write(tree: MemoryController) -> None:
-    put_policy(tree, "edge-a1", "zz", target_version="v1", priority=5)
+def test_a_higher_priority_decides_over_the_name(tree: MemoryController) -> None:
+    put_policy(tree, "edge-a1", "a", components=app("v1"), priority=5)
     tree.now_ms += 1000
-    put_policy(tree, "edge-a1", "aa", target_version="v2")
-    assert effective(tree).desired.target_version == "v1"
-    put_policy(tree, "region-a", "far", target_version="v9", priority=9)
-    assert effective(tree).desired.target_version == "v1"
+    put_policy(tree, "edge-a1", "aa", components=app("v2"))
+    assert app_of(effective(tree).desired).target_version == "v1"
+    put_policy(tree, "region-a", "far", components=app("v9"), priority=9)
+    assert app_of(effective(tree).desired).target_version == "v1"
 
 
-def test_priority_and_time_decide_among_enforced_policies_too(tree: MemoryController) -> None:
-    for name, version, priority in (("a", "v1", 0), ("b", "v2", 2), ("c", "v3", 1)):
-        put_policy(tree, ROOT, name, target_version=version, priority=priority, enforced=True)
+def test_priority_and_name_decide_among_enforced_policies_too(tree: MemoryController) -> None:
+    for name, version, priority in (("a", "v1", 2), ("b", "v2", 2), ("c", "v3", 1)):
+        put_policy(tree, ROOT, name, components=app(version), priority=priority, enforced=True)
         tree.now_ms += 1000
-    put_policy(tree, ROOT, "d", target_version="v4", priority=9)
+    put_policy(tree, ROOT, "d", components=app("v4"), priority=9)
     state = effective(tree)
-    assert state.desired.target_version == "v2"
+    assert app_of(state.desired).target_version == "v2"
     assert policy_to_follow(state) == state.policies[0]
-
-
-def test_a_policy_written_by_a_fast_clock_is_not_the_newest_for_long() -> None:
-    root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
-    zone.now_ms += 86_400_000
-    put_policy(zone, "edge-a1", "fast", target_version="v1")
-    root.receive_from(zone)
-    root.now_ms += 60_000
-    put_policy(root, "edge-a1", "right", target_version="v2")
-    zone.receive_from(root)
-    assert effective(root).desired.target_version == "v2"
-    assert effective(zone).decided_by == effective(root).decided_by
 
 
 def agent(version: str = "", **configuration: str) -> dict[str, node_pb2.ComponentSpec]:
@@ -206,14 +184,14 @@ def test_version_and_configuration_of_each_component_are_decided_separately(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, components=agent("1.4", log="debug"))
-    put_policy(tree, "region-a", target_version="2.0", components=agent("1.5"))
+    put_policy(tree, "region-a", components=app("2.0") | agent("1.5"))
     declare(tree, components={"firmware": node_pb2.ComponentSpec(target_version="7")})
 
     state = effective(tree)
 
     assert state.desired.components["agent"] == agent("1.5", log="debug")["agent"]
     assert state.decided_by == {
-        "target_version": "domains/region-a/policies/base",
+        "components.app.target_version": "domains/region-a/policies/base",
         "components.agent.target_version": "domains/region-a/policies/base",
         "components.agent.configuration": "domains/global/policies/base",
         "components.firmware.target_version": NODE,
@@ -225,12 +203,12 @@ def test_an_enforced_version_of_a_component_stands_and_leaves_the_others(
 ) -> None:
     put_policy(tree, ROOT, enforced=True, components=agent("1.4"))
     put_policy(tree, "edge-a1", components=agent("1.5", log="info"))
-    declare(tree, target_version="2.0", components=agent("1.6"))
+    declare(tree, components=app("2.0") | agent("1.6"))
 
     state = effective(tree)
 
     assert state.desired.components["agent"] == agent("1.4", log="info")["agent"]
-    assert state.desired.target_version == "2.0"
+    assert app_of(state.desired).target_version == "2.0"
 
 
 @pytest.mark.parametrize("enforced", [False, True])
