@@ -73,6 +73,12 @@ def format_versions(versions: Mapping[str, str]) -> str:
     )
 
 
+def component_field(component: str, field: str) -> str:
+    """Returns the path of a component's field as drift and waivers name it, such as "components.sip.target_version"."""
+    name = f'"{component}"' if "." in component else component
+    return f"components.{name}.{field}"
+
+
 def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
     builder = component.provenance.removeprefix("signed-by-")
     parts = (
@@ -82,10 +88,10 @@ def _origin_of(component: supply_chain_pb2.InstalledComponent) -> str:
     return ", ".join(filter(None, parts))
 
 
-def brought_by(attempt: node_pb2.NodeAttempt) -> str:
-    """Returns what an attempt brings to a node, for people, such as "2.0, modem 1.1 and configuration"."""
+def brought_by(step: node_pb2.NodeStep) -> str:
+    """Describes the targets of a step, such as "sip 2.0, modem 1.1 and configuration"."""
     parts = []
-    for each in attempt.components:
+    for each in step.components:
         changed = " and ".join(filter(None, (each.version, each.config_hash and "configuration")))
         changed = changed or each.updater
         parts.append(f"{each.name} {changed}".strip())

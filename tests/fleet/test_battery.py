@@ -23,14 +23,14 @@ def test_a_rollout_waits_for_a_battery_to_charge(fleet: Fleet) -> None:
     assert [item.resource for item in root.attention("NODE_BATTERY_LOW")] == ["nodes/empty"]
 
     root.ctl("set domain global --min-battery 30")
-    root.ctl("create rollout global/v2 --version app=2.0")
-    fleet.advance(seconds=5)
-    assert root.node_ids("target_version = 2.0") == ["charged", "mains"]
+    root.ctl("create policy global/v2 --config app:port=1 --soak-time 1s")
+    fleet.advance(seconds=10)
+    assert root.node_ids("config_hash.app:*") == ["charged", "mains"]
     assert (
-        "its battery has 0 %, and a change needs 30 %" in root.ctl("rollout explain global/v2").out
+        "its battery has 0 %, and a change needs 30 %" in root.ctl("rollout status global/v2").out
     )
 
     empty.hardware.battery_pct = 35
     empty.restart()
-    fleet.advance(seconds=5)
-    assert "empty" in root.node_ids("target_version = 2.0")
+    fleet.advance(seconds=10)
+    assert "empty" in root.node_ids("config_hash.app:*")

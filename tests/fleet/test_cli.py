@@ -68,7 +68,9 @@ def test_a_policy_round_trips_through_a_file_with_its_etag(fleet: Fleet) -> None
     ctl, file = fleet.root.ctl, fleet.directory / "base.yaml"
     ctl("create policy global/base --version app=2.1.0 --config app:stir=on")
     printed = ctl("get policy global/base -o yaml").out
-    assert yaml.safe_load(printed)["policy"]["spec"]["targetVersion"] == "2.1.0"
+    assert (
+        yaml.safe_load(printed)["policy"]["spec"]["components"]["app"]["targetVersion"] == "2.1.0"
+    )
 
     file.write_text(printed.replace("2.1.0", "2.1.1"))
     ctl("set policy global/base -f", file)
@@ -97,7 +99,7 @@ def test_command_results_observations_and_blobs_are_shown_at_the_root(fleet: Fle
     )
     [delivery] = applied.json["deliveries"]
     assert delivery["state"] == "DELIVERY_STATE_SUCCEEDED"
-    assert delivery["output"]["config_hash"].startswith("sha256:")
+    assert delivery["output"]["components"]["app"]["config_hash"].startswith("sha256:")
     assert {"apply-config", "AT_MOST_ONCE"} <= set(ctl("get commands").out.split())
 
     assert "inventory" in ctl("get observations edge-1").out

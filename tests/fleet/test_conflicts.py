@@ -246,7 +246,9 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
     """A merge would replace the nodes' whole configuration with the new key, which neither side asked for."""
     zone.ctl("set policy zone/sip --config-mode replace")
     file = tmp_path / "policy.yaml"
-    file.write_text("policy: {name: domains/zone/policies/sip, spec: {configuration: null}}")
+    file.write_text(
+        "policy: {name: domains/zone/policies/sip, spec: {components: {app: {configuration: null}}}}"
+    )
     conflict = diverge(
         fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config app:a=1"
     )

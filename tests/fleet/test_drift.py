@@ -72,7 +72,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     # A number written as a string and an additional null field are not drift.
     equivalent: dict[str, Any] = {"stir": {"mode": "hard", "url": None}, "rate": {"max": "2000"}}
     request = command_pb2.IssueCommandRequest(targets={"nodes": ["edge-1"]})
-    request.action.apply_config.document.update(equivalent)
+    request.action.apply_config.components["app"].document.update(equivalent)
     root.api.IssueCommand(request)
     fleet.advance(seconds=3)
     for controller in (zone, root):

@@ -114,7 +114,7 @@ def test_edit_never_overwrites_a_concurrent_change(fleet: Fleet) -> None:
         rejected = root.ctl("edit policy global/base", code=ExitCode.CONFLICT)
 
     spec = spec_of(root, "policy global/base")
-    assert (spec["targetVersion"], spec["priority"]) == ("1.0.0", 7)
+    assert (spec["components"]["app"]["targetVersion"], spec["priority"]) == ("1.0.0", 7)
     [draft] = re.findall(r"kept in (\S+)", rejected.err)
     assert "2.0.0" in Path(draft).read_text()
 
@@ -141,7 +141,7 @@ def test_the_first_edit_of_a_domain_policy_detects_a_concurrent_one(
 CREATIONS = {
     "node n": "node n --display-name old",
     "domain d": "domain d --parent global --display-name old",
-    "rollout global/r": "rollout global/r --filter tags:none --version app=1 --display-name old",
+    "policy global/r": "policy global/r --node-tag none --version app=1 --display-name old",
     "role-binding global/b": "role-binding global/b --role viewer --member user:x --reason old",
     "relationship global/e": "relationship edge-7 domains/global --type control --id e --description old",
     "artifact global/a": "artifact global/a --kind files --component c --component-version 1"
@@ -205,15 +205,19 @@ def test_changing_many_nodes_needs_confirmation(fleet: Fleet) -> None:
     nodes = [f"node: {{name: m-{n}, domain: many, spec: {{tags: [m]}}}}" for n in range(MANY)]
     ctl("apply -f", manifest(fleet, "domain: {name: many, spec: {parent: global}}", *nodes))
     fleet.advance(seconds=1)
-    policy = manifest(fleet, "policy: {name: many/filed, spec: {targetVersion: '3'}}")
+    policy = manifest(
+        fleet, "policy: {name: many/filed, spec: {components: {app: {targetVersion: '3'}}}}"
+    )
 
     for line in (
         "create policy many/p --version app=1",
         "set policy many/p --version app=2",
         "delete policy many/p",
         f"apply -f {policy}",
-        "create rollout many/r --version app=4",
-        "set rollout many/r --version app=5",
+        "create policy many/r --version app=4 --wave 10%",
+        "set policy many/r --version app=5",
+        "rollout undo many/r",
+        "create job many/j --action restart",
         "set domain many --quarantine-drift-score 90",
         "command restart --domain many",
         "label nodes --domain many site=north",
@@ -238,7 +242,7 @@ def test_apply_counts_a_node_once(fleet: Fleet) -> None:
         "domain: {name: outer, spec: {parent: global}}",
         "domain: {name: inner, spec: {parent: outer}}",
         *(f"node: {{name: o-{n}, domain: inner}}" for n in range(MANY)),
-        "policy: {name: outer/a, spec: {targetVersion: '1'}}",
+        "policy: {name: outer/a, spec: {components: {app: {targetVersion: '1'}}}}",
     )
     fleet.root.ctl("apply -f", initial)
     fleet.advance(seconds=1)
@@ -256,7 +260,9 @@ def test_apply_counts_a_node_once(fleet: Fleet) -> None:
 def test_a_zone_that_never_synced_has_an_unknown_number_of_nodes(fleet: Fleet) -> None:
     root = fleet.root
     Controller(fleet, "zone", root).install("join", root.create_token("--child", "zone"))
-    policy = manifest(fleet, "policy: {name: global/filed, spec: {targetVersion: '1'}}")
+    policy = manifest(
+        fleet, "policy: {name: global/filed, spec: {components: {app: {targetVersion: '1'}}}}"
+    )
 
     for line in ("create policy global/p --version app=1", f"apply -f {policy}"):
         assert "unknown number of nodes" in root.ctl(line, code=ExitCode.USAGE).err, line

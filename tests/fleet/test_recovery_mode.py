@@ -310,7 +310,7 @@ def test_existing_secrets_are_delivered_but_new_ones_are_rejected(
     set_password(root, "original", verb="create")
     encrypted_earlier = tmp_path / "policy.yaml"
     encrypted_earlier.write_text(
-        "policy: {name: global/new, spec: {configuration: {pin: !secret one}}}\n"
+        "policy: {name: global/new, spec: {components: {app: {configuration: {pin: !secret one}}}}}\n"
     )
     root.ctl("create secrets -f", encrypted_earlier)
     fleet.advance(seconds=5)

@@ -128,7 +128,7 @@ def test_lost_artifact_content_is_reported_until_it_is_uploaded_again(
     root.ctl(CREATE_ARTIFACT, 2, "global/app", "--payload", payload, "--sbom", sbom)
     root.ctl(CREATE_ARTIFACT, 3, "global/never-uploaded", "--digest", sha256_digest(b"3"))
     restore(fleet, root, backup)
-    root.ctl("create rollout global/app --version app=2")
+    root.ctl("create policy global/app --version app=2 --max-unavailable 1")
     root.ctl("label artifact global/app verified=again")
     fleet.advance(seconds=10)
 

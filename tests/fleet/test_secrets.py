@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from controller.fleet.twin.configuration_drift import configuration_hash
 from souverix.v1 import (
     drift_pb2,
 )
+from tests.components import app_of, app_state
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_file, config_of
 from tests.fleet.runtime import Host
@@ -24,15 +26,19 @@ POLICIES = f"""
 policy:
   name: global/base
   spec:
-    configuration:
-      token: !secret {TOKEN}
+    components:
+      app:
+        configuration:
+          token: !secret {TOKEN}
 ---
 policy:
   name: zone/own
   spec:
-    configuration:
-      note: {PUBLIC}
-      password: !secret {PASSWORD}
+    components:
+      app:
+        configuration:
+          note: {PUBLIC}
+          password: !secret {PASSWORD}
 """
 
 
@@ -85,7 +91,9 @@ def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Control
         fleet.advance(seconds=5)
         assert config_of(node)["db"]["password"] == secret
         twin = root.node("edge-1")
-        assert twin.actual_state.config_hash == declared.json["node"]["desiredState"]["configHash"]
+        assert app_state(twin.actual_state).config_hash == configuration_hash(
+            app_of(twin.desired_state).configuration
+        )
         assert twin.drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
     export_everything(fleet)
@@ -102,14 +110,12 @@ def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(
     assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
     assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
-    root.ctl(
-        "create rollout zone/password --secret app:password=- --soak-time 1s", stdin=REPLACEMENT
-    )
+    root.ctl("set policy zone/base --secret app:password=- --soak-time 1s", stdin=REPLACEMENT)
     fleet.advance(seconds=10)
     assert config_of(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
-    assert "COMPLETED" in root.ctl("get rollout zone/password").out
+    assert "COMPLETED" in root.ctl("get rollout zone/base").out
 
-    root.ctl("rollout undo zone/password --yes")
+    root.ctl("rollout undo zone/base --yes")
     fleet.advance(seconds=10)
     assert config_of(node)["password"] == PASSWORD
 

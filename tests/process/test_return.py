@@ -67,7 +67,7 @@ def replay_in(
 
 def add_backlog(federation: LocalFederation, node: str, reports: int) -> None:
     """Appends reports of 10 kB each to the backlog of a stopped agent."""
-    state = node_pb2.ActualState(components=running_app("2.0.0"), config_name="x" * 10_000)
+    state = node_pb2.ActualState(components=running_app("2.0.0", {"text": "x" * 10_000}))
     row = (node, "actual_state", nodelink_pb2.Report(actual_state=state).SerializeToString())
     with (
         closing(sqlite3.connect(federation.directory / f"agent-{node}/agent.db")) as database,

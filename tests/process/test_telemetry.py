@@ -187,7 +187,7 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.SYNC_NEXT.name,
         catalogue.RECONCILE_ERRORS.name,
     }
-    told.ctl("create", "rollout", f"{ROOT}/gateway", "--version", "app=2.0")
+    told.ctl("create", "policy", f"{ROOT}/gateway", "--config", "app:port=1", "--wave", "10%")
     expected = {metric.name for metric in catalogue.METRICS} - absent
     wait_until(
         lambda: expected <= told.receiver.metrics("souverix-controller"),

@@ -178,7 +178,7 @@ def enroll(life: Life) -> None:
     updater = life.file("updater", UPDATER)
     updater.chmod(0o755)
     host = updater.parent
-    settings = "component_type = 'app'\nreport_interval_s = 1\nmax_report_age_s = 1\n"
+    settings = "report_interval_s = 1\nmax_report_age_s = 1\n"
     settings += (
         f"[applications]\nupdaters = ['files']\ndirectory = '{host}/added'\nhealthy_s = 0.1\n"
     )
@@ -207,20 +207,21 @@ def drift(life: Life) -> None:
         life.publish(component, kind, 2)
     policy = {
         "version": "v1",
-        "target_version": "2",
-        "configuration": {"level": 1},
-        "components": {"system": {"target_version": "2", "configuration": {"level": 1}}},
+        "components": {
+            name: {"target_version": "2", "configuration": {"level": 1}}
+            for name in ("app", "system")
+        },
         "constraints": {"requires_online": True, "min_battery_pct": 10},
     }
     life.ctl(f"create policy {ZONE}/base -f {life.file('spec', policy)}")
-    life.ctl(f"set desired-state {NODE} --policy base --config-name radio --config-mode merge")
+    life.ctl(f"set desired-state {NODE} --policy base --config-mode merge")
     life.shows("VersionDrift.actual Firmware.provenance")
 
 
 def update(life: Life) -> None:
     life.ctl(f"command apply-desired {NODE} --wait")
     life.shows(
-        "ActualState.policy_version KnownGoodState.config_name KnownGoodState.is_last_report"
+        "ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report"
     )
     twin = life.shows("OsImage.sbom_ref ContainerImage.sbom_hash SbomLineageEntry.provenance")
     assert ("app", "2") in {(each.component, each.version) for each in twin.trust.sbom_lineage}
@@ -230,15 +231,21 @@ def update(life: Life) -> None:
 def drift_again(life: Life) -> None:
     policy = {
         "version": "v2",
-        "target_version": "3",
-        "configuration": {"level": 2},
-        "components": {"other": {"target_version": "9", "updater": "systemd"}},
+        "components": {
+            "app": {"target_version": "3", "configuration": {"level": 2}},
+            "other": {"target_version": "9", "updater": "systemd"},
+        },
         "value_limits": [{"value": "app.end", "max_age": "60s"}],
         "constraints": {"min_battery_pct": 95, "maintenance_window": "Sun 02:00-02:01 UTC"},
     }
     life.ctl(f"set policy {ZONE}/base -f {life.file('spec', policy)}")
     life.shows("PolicyDrift.actual_version ValueDrift.actual ComponentDrift.obstacle")
-    for what in ("target_version", "policy_version", "configuration.level", "measured.app.end"):
+    for what in (
+        "components.app.target_version",
+        "policy_version",
+        "components.app.configuration.level",
+        "measured.app.end",
+    ):
         life.ctl(f"create waiver {NODE} {what} --reason known --duration 1h")
     life.ctl(f"create waiver {NODE} components.other --any-value --reason known --duration 1h")
     life.shows("WaivedDrift.policy")
@@ -248,13 +255,10 @@ def drift_again(life: Life) -> None:
 
 def roll_out(life: Life) -> None:
     shop = {"target_version": "2", "updater": "files", "configuration": {"level": 1}}
-    rollout = {
-        "soak_time": "0.2s",
-        "target": {"components": {"shop": shop}},
-        "node_filter": "tags:lab",
-    }
-    life.ctl(f"create rollout {ZONE}/shop -f {life.file('spec', rollout)}")
-    life.shows("SyncBacklog.pending_rollouts")
+    policy = {"strategy": {"soak_time": "0.2s"}, "components": {"shop": shop}, "tags": ["lab"]}
+    # Only enforced policies also apply to a node that names its policy.
+    life.ctl(f"create policy {ZONE}/shop --enforced -f {life.file('spec', policy)}")
+    life.shows("SyncBacklog.pending_rollouts Drift.delays")
     life.ctl(f"set policy {ZONE}/base -f {life.file('spec', {'version': 'v3'})}")
     life.ctl(f"wait rollout {ZONE}/shop --for state=COMPLETED")
     life.shows("ComponentState.is_application ComponentUpdate.soak_start_time")

@@ -9,12 +9,12 @@ from typing import Any
 
 from controller.features.rollouts import progress
 from controller.features.rotation import phases as rotation
+from controller.fleet.assignment import states as steps
 from controller.fleet.attestation import states
 from controller.fleet.command import delivery
 from controller.fleet.connectivity import peer_links, spectrum
 from controller.fleet.enrollment import stages as enrollment
 from controller.fleet.lifecycle import stages
-from controller.fleet.rollout import attempts
 from controller.nodelink import session_states
 from federation.sync import phases as session_phases
 from federation.writes import moves
@@ -155,10 +155,10 @@ def machines() -> list[Machine]:
         ),
         Machine(
             "Update of a node by a rollout",
-            "controller/fleet/rollout/attempts.py",
-            "What has become of one node, as its controller sees it, also after a success.",
-            attempts.State.UPDATING,
-            attempts.TRANSITIONS,
+            "controller/fleet/assignment/states.py",
+            "The state of one step, as the node's controller observes it.",
+            steps.State.UPDATING,
+            steps.TRANSITIONS,
         ),
     ]
 

@@ -217,7 +217,7 @@ def _nested(levels: int) -> struct_pb2.Struct:
             "IssueCommand",
             _issue(
                 action=command_pb2.Action(
-                    apply_config=command_pb2.ApplyConfig(document=_document(70_000))
+                    apply_config={"components": {"app": {"document": _document(70_000)}}}
                 )
             ),
         ),

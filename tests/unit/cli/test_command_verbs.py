@@ -61,7 +61,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(
     by_name = await ctl("command", "ping", "n1", "nodes/n2", "--text", "hi", "--server", address)
     by_domain = await ctl(
         "command", "apply-config", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
-        "--config", "app:log.level=debug", "--config-name", "log", "--yes", "--server", address,
+        "--config", "app:log.level=debug", "--yes", "--server", address,
     )  # fmt: skip
     assert by_name.exit_code == by_domain.exit_code == ExitCode.OK
     assert "command c1 issued to 2 nodes" in by_name.out
@@ -73,7 +73,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(
     assert (second.targets.domain, second.targets.include_subtree) == ("a", True)
     assert second.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
     assert second.ttl.seconds == 13500
-    assert second.action.apply_config.document["log"]["level"] == "debug"
+    assert second.action.apply_config.components["app"].document["log"]["level"] == "debug"
 
 
 @pytest.mark.parametrize(

@@ -30,14 +30,15 @@ owner: team
 policy:
   name: {ZONE}/base
   spec:
-    configuration:
-      users: [{{password: !secret 'a: b'}}]  # Stays.
-      key: !secret |
-        two
-        lines
-
-    # Stays, too.
     components:
+      app:
+        configuration:
+          users: [{{password: !secret 'a: b'}}]  # Stays.
+          key: !secret |
+            two
+            lines
+
+      # Stays, too.
       configuration:
         configuration:
           pin: !secret 0123
@@ -69,7 +70,7 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
     assert "3 secrets encrypted" in (await ctl("create", "secrets", "-f", str(file), *server)).err
     text = file.read_text()
     spec = list(yaml.safe_load_all(text))[1]["policy"]["spec"]
-    assert decrypted(spec["configuration"], KEY) == {
+    assert decrypted(spec["components"]["app"]["configuration"], KEY) == {
         "users": [{"password": "a: b"}],
         "key": "two\nlines\n",
     }
@@ -82,7 +83,7 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
 @pytest.mark.parametrize(
     ("spec", "cause"),
     [
-        ("configuration: {a: &x !secret b, c: *x}", "is an alias"),
+        ("components: {app: {configuration: {a: &x !secret b, c: *x}}}", "is an alias"),
         ("version: !secret b", "is in no configuration"),
     ],
 )
@@ -105,7 +106,7 @@ async def test_options_and_files_give_secrets_to_named_components(
     spec = controller.requests(policy_pb2.CreatePolicyRequest)[-1].spec
     document = document_of(spec.components["db"].configuration)
     assert document != decrypted(document, KEY) == {"a": "one", "b": {"c": "two"}}
-    assert not spec.HasField("configuration")
+    assert list(spec.components) == ["db"]
 
 
 def test_a_controller_above_cannot_give_its_own_key(certificate_tree: CertificateTree) -> None:

@@ -18,7 +18,6 @@ from souverix.cli.program import program
 from souverix.cli.session import Verb
 from souverix.v1 import domain_pb2, history_pb2, node_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
-from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl, verbs_of
 
@@ -75,7 +74,7 @@ async def test_a_node_is_created_from_a_file_with_flags_on_top(
     file = tmp_path / "node.yaml"
     file.write_text(
         "id: n1\ndomain: a1\nspec: {kind: NODE_KIND_EDGE, zone: north, labels: {a: '1'}, tags: [x]}\n"
-        "desiredState: {targetVersion: 2.1.0}\n"
+        "desiredState: {components: {app: {targetVersion: 2.1.0}}}\n"
     )
     ran = await ctl(
         "create", "node", "-f", str(file), "--zone", "south", "--label", "b=2", "--tag", "lab",
@@ -241,7 +240,6 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
 ) -> None:
     held = node_pb2.Node(id="n1", etag="e1")
     held.desired_state.policy = "base"
-    held.desired_state.config_hash = "sha256:00"
     held.desired_state.components["app"].configuration.update(
         {"stir": {"mode": "observe", "level": 3}}
     )
@@ -285,7 +283,7 @@ async def test_versions_of_components_change_only_those_that_are_named(
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert (list(sent.update_mask.paths), sent.node.etag) == (["desired_state.components"], "e1")
     assert MessageToDict(sent.node.desired_state)["components"] == {
-        "agent": {"targetVersion": "1.5", "components": app(configuration={"log": "debug"})},
+        "agent": {"targetVersion": "1.5", "configuration": {"log": "debug"}},
         "firmware": {"targetVersion": "7"},
     }
 

@@ -32,7 +32,7 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
-from tests.components import app, running_app
+from tests.components import running_app
 from tests.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
@@ -183,7 +183,7 @@ class Neighbours:
                     found.actual_state,
                     list(found.drift_waivers),
                 )
-            for kind in ("Nodes", "Domains", "Policies", "Artifacts", "RoleBindings", "Rollouts"):
+            for kind in ("Nodes", "Domains", "Policies", "Artifacts", "RoleBindings", "Jobs"):
                 fields = {"domain": "zone-b", "include_subtree": True, "page_size": 1000}
                 if kind == "Nodes":
                     fields["view"] = "NODE_VIEW_FULL"
@@ -192,6 +192,10 @@ class Neighbours:
                 view[f"{kind} at {at}"] = {
                     each.name: each.spec for each in listed if "/probe-" not in each.name
                 }
+            revisions = await self.as_root(
+                at, "ListPolicyRevisions", name="domains/zone-b/policies/one"
+            )
+            view[f"revisions at {at}"] = list(revisions.revisions)
             commands = (await self.as_root(at, "ListCommands", domain="zone-b")).commands
             view[f"commands at {at}"] = {each.name: each.etag for each in commands}
         for at in ("region", "zone-b"):
@@ -215,7 +219,7 @@ class Neighbours:
             await self.write(at, Key(domain, f"nodes/{node}", ACTUAL_STATE), reported)
 
     async def fill_zone_b(self) -> None:
-        marked = {"components": app(configuration={"password": MARK})}
+        marked = {"components": {"app": {"configuration": {"password": MARK}}}}
         for domain in ("staging", SECRET_DOMAIN):
             spec = {"parent": "zone-b", "display_name": MARK}
             await self.as_root("zone-b", "CreateDomain", domain_id=domain, spec=spec)
@@ -244,9 +248,13 @@ class Neighbours:
         artifact["sbom"] = json_format.MessageToDict(uploaded.sbom)
         resources = {
             ("CreateArtifact", "artifact_id"): artifact,
-            ("CreatePolicy", "policy_id"): marked,
+            ("CreatePolicy", "policy_id"): {**marked, "strategy": {"needs_approval": True}},
             ("CreateRoleBinding", "binding_id"): {"role": 2, "members": [f"user:{MARK}"]},
-            ("CreateRollout", "rollout_id"): {"target": marked, "needs_approval": True},
+            ("CreateJob", "job_id"): {
+                "action": {"ping": {}},
+                "labels": {"note": MARK},
+                "strategy": {"needs_approval": True},
+            },
         }
         for (method, id_field), declared in resources.items():
             await self.as_root(
@@ -267,11 +275,13 @@ class Neighbours:
             "pin": {
                 "tags": ["pinned"],
                 "enforced": True,
-                "components": app(PINNED_VERSION, {"tls": "on"}),
+                "components": {
+                    "app": {"target_version": PINNED_VERSION, "configuration": {"tls": "on"}}
+                },
             },
             "core": {
                 "tags": ["core"],
-                "components": app(configuration={"password": MARK_OF_GLOBAL}),
+                "components": {"app": {"configuration": {"password": MARK_OF_GLOBAL}}},
             },
         }
         for name, spec in policies.items():

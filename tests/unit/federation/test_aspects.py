@@ -16,7 +16,7 @@ from controller.readmodel.store.store import meaning_of
 from controller.replica.shortening import REPORTED_ASPECTS
 from controller.rpc.facts.rules import CHECKS, RULES
 from federation.errors import NotFound
-from federation.events.aspects import DECLARED, POLICY, ROLLOUT
+from federation.events.aspects import DECLARED, JOB, POLICY
 from federation.events.chain import SHORTENED_LANES
 from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_named
 from federation.events.identifiers import Aspect, Key, Lane
@@ -102,8 +102,8 @@ def test_an_aspect_reads_its_value(root: MemoryController) -> None:
     assert POLICY.read(root.state, ROOT, "policies/p") == key.require(root.state) == spec
     [write] = root.state.siblings(key)
     assert write.body_as(POLICY) == spec
-    with pytest.raises(TypeError, match="policy is read as rollout"):
-        write.body_as(ROLLOUT)
+    with pytest.raises(TypeError, match="policy is read as job"):
+        write.body_as(JOB)
 
 
 def test_an_aspect_of_a_later_release_keeps_its_name_and_has_no_conflicts() -> None:

@@ -11,7 +11,7 @@ import pytest
 import souverix.v1
 from controller.fleet.facts import exists as is_there
 from federation.events import aspects
-from federation.events.aspects import LIFECYCLE, ROLE_BINDING, ROLLOUT
+from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.deletions import VALUES
@@ -43,7 +43,7 @@ DELETABLE = {
     "DeletePolicy": ("policies/p", ("policy",)),
     "DeleteRelationship": ("relationships/r", ("relationship",)),
     "DeleteRoleBinding": ("bindings/b", ("role_binding",)),
-    "DeleteRollout": ("rollouts/r", ("rollout", "rollout_order")),
+    "DeleteJob": ("jobs/r", ("job",)),
 }
 KEYS = [
     Key(ZONE, subject, ASPECTS[aspect])
@@ -236,7 +236,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
 ) -> None:
     root, zone = pair
     zone.set_strategy(ZONE, LAST_WRITE_WINS)
-    key = Key(ZONE, "rollouts/r", ROLLOUT)
+    key = Key(ZONE, "jobs/r", JOB)
     existence = created(pair, key)
     record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))

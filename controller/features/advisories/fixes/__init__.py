@@ -1,1 +1,1 @@
-"""What follows from findings: attention items with the rollout that fixes them, plans, and the severity limit."""
+"""What follows from findings: attention items with the command that fixes them, plans, and the severity limit."""

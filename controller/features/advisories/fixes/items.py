@@ -16,6 +16,7 @@ from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import Level
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import VulnerabilityItem, VulnerabilitySignal
+from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.work_queue import WorkQueue
@@ -43,7 +44,7 @@ _SEVERITIES: Final = {
 #: Aspects that decide what is offered.
 _OF_OFFERS: Final = (
     aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.EXISTENCE,
-    aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.AUTHORITY,
+    aspects.AUTHORITY, aspects.DESIRED_STATE, aspects.NODE_SPEC, *REVISION_ASPECTS,
 )  # fmt: skip
 
 _WITHOUT_FEED: Final = VulnerabilitySignal((), lambda _domain, _subject: True)
@@ -105,7 +106,8 @@ class VulnerabilityItems:
             self._selected = revision
         if (inputs := (revision, self._commits)) == self._offered:
             return
-        offers = Offers(state, self._find, self._replica.nodes.columns.ids.id_of, wall_clock_ms())
+        home, columns = self._replica.config.controller.domain, self._replica.nodes.columns
+        offers = Offers(state, home, self._find, columns.ids.id_of, wall_clock_ms())
         items = [_item_of_others(*each) for each in self._selection.others.items()]
         for each in self._selection.affected:
             has_offer = each.component and each.is_known

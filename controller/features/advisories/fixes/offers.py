@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import itertools
-import json
-import re
+import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from controller.features.advisories.fixes.commands import Command, Fix, FixCommands
 from controller.features.advisories.fixes.releases import (
     Find,
     ReleaseFindings,
@@ -17,18 +16,15 @@ from controller.features.advisories.fixes.releases import (
     why_above_limit,
 )
 from controller.features.advisories.fixes.selection import Affected, needs_attention
-from controller.fleet.facts import exists
-from controller.fleet.rollout.demands import declaration_of
-from controller.fleet.rollout.release_review import ReviewedRelease, versions_named
-from controller.fleet.rollout.undoing import is_downgrade
+from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for, name_of, platform_of
-from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
-from souverix.v1 import artifact_pb2, release_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, release_pb2
+from souverix.versions import is_downgrade
 
-#: Longest id of an offered rollout before its number. An id has at most 63 characters.
-MAX_STEM: Final = 56
+#: Maximum number of affected nodes whose declarations an offer examines. The others follow once these are fixed.
+SAMPLE_SIZE: Final = 20
 
 #: Most packages, reasons or other vulnerabilities that an item names.
 MAX_IN_ITEM: Final = 3
@@ -44,16 +40,22 @@ class Offer(NamedTuple):
 
     text: str
     #: Arguments of `souverixctl`. Empty: there is no such release.
-    command: tuple[str, ...] = ()
+    command: Command = ()
 
 
 class Offers:
-    """The offers of one pass. It caches artifacts and their findings. `id_of` gives the node in a row."""
+    """The offers of one pass. It caches artifacts and their findings.
 
-    def __init__(self, state: State, find: Find, id_of: Callable[[int], str], now_ms: int) -> None:
+    `home` is the controller's own domain, and `id_of` returns the ID of the node in a row.
+    """
+
+    def __init__(
+        self, state: State, home: str, find: Find, id_of: Callable[[int], str], now_ms: int
+    ) -> None:
         self._state, self._find, self._id_of = state, find, id_of
         self._platform = functools.cache(self._platform_of)
         self._supply_policy = AdmissionPolicy(state, now_ms)
+        self._commands = FixCommands(state, self._supply_policy, home)
         self._found: dict[ReviewedRelease, ReleaseFindings] = {}
         self._later = functools.cache(self._later_releases)
         #: Whether an SBOM was missing. No event tells that it has arrived.
@@ -92,7 +94,10 @@ class Offers:
                 text = f"{name} fixes it" if is_fixed else f"it is suppressed in {name}"
                 if findings.gaps:
                     text += f" as far as is known ({listed(findings.gaps, MAX_IN_ITEM)})"
-                command = self._command(domain, component, version)
+                sample = affected.rows[:: math.ceil(len(affected.rows) / SAMPLE_SIZE)].tolist()
+                command = self._commands.command_for(
+                    Fix(domain, component, version), map(self._id_of, sample)
+                )
                 others = [id_ for id_, each in findings.affected.items() if needs_attention(each)]
                 if not others:
                     return Offer(text, command)
@@ -145,27 +150,6 @@ class Offers:
             self._found[release if findings.depends_on_domain else anywhere] = findings
             self.lacks_sboms |= findings.is_unread
         return findings
-
-    def _command(self, domain: str, component: str, version: str) -> tuple[str, ...]:
-        """Returns the command that creates the rollout, or that shows it while it goes on."""
-        stem = re.sub("[^a-z0-9]+", "-", f"fix-{component}-{version}".lower())[:MAX_STEM].rstrip(
-            "-"
-        )
-        id_, numbers = stem, itertools.count(2)
-        while exists(self._state, domain, subject := f"rollouts/{id_}"):
-            rollout = declaration_of(self._state, domain, subject)
-            run = ROLLOUT_RUN.read(self._state, domain, subject)
-            is_completed = run is not None and run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
-            named = versions_named(self._supply_policy, domain, rollout.spec)
-            if (component, version) in named and not (is_completed or rollout.is_aborted):
-                return "rollout", "status", f"{domain}/{id_}"
-            id_ = f"{stem}-{next(numbers)}"
-        is_plain = re.fullmatch("[a-z][a-z0-9-]*", component)
-        nodes = f"installed:{component if is_plain else json.dumps(component, ensure_ascii=False)}"
-        if len(self._state.authority.subtree_of(domain)) > 1:  # Those below have their own items.
-            nodes += f" AND domain = {domain}"
-        target = ("--target-component", f"{component}={version}")
-        return "create", "rollout", f"{domain}/{id_}", *target, "--filter", nodes
 
 
 def _compare(first: str, second: str) -> int:

@@ -35,6 +35,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import Refused
+from souverix.client.software import component_field
 from souverix.formatting import counted, format_duration, whole_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
@@ -72,6 +73,12 @@ NODE_COLUMNS: Columns = {
     "STALE BY": lambda twin: _stale(twin.drift),
 }
 FIELD_COLUMNS = ("FIELD", "DESIRED", "ACTUAL", "SEVERITY", "NOTE")
+DELAY_COLUMNS: Columns = {
+    "DELAY": "reason",
+    "POLICY": lambda delay: options.short_name(delay.policy),
+    "REVISION": "revision",
+    "MESSAGE": "message",
+}
 
 # The filter of the nodes that are listed.
 DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
@@ -181,7 +188,7 @@ def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, An
     def show_parts() -> None:
         show_table(session, NODE_COLUMNS, [node])
         session.output.line()
-        session.output.table(FIELD_COLUMNS, field_rows(node.drift), "no differences")
+        show_differences(session, node.drift)
         config = node.drift.config_drift
         if text := compliance_text(node.drift):
             session.output.note(f"compliance with the rules of its policies: {text}")
@@ -219,8 +226,8 @@ def waive(session: Session, **given: Any) -> None:
     With --any-value, FIELD can also be an object of the configuration, or the whole configuration.
 
     \b
-    souverixctl create waiver a1-gw-1 target_version --reason "1.4.7 fails on rev B" --duration 30d
-    souverixctl create waiver a1-gw-1 configuration.log --any-value --reason "debugging" --duration 12h
+    souverixctl create waiver a1-gw-1 components.sip.target_version --reason "fails on rev B" --duration 30d
+    souverixctl create waiver a1-gw-1 components.sip.configuration.log --any-value --reason "debugging" --duration 12h
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), given)
     until = format_time(given["expire_time"])
@@ -235,10 +242,18 @@ def revoke(session: Session, **given: Any) -> None:
     """Revoke the waiver of a field. The field counts as drift again.
 
     \b
-    souverixctl delete waiver a1-gw-1 target_version
+    souverixctl delete waiver a1-gw-1 components.sip.target_version
     """
     reply = send(session, node_pb2.RevokeDriftWaiverRequest(), given)
     present_write(session, reply, f"waiver of {given['field']} of {reply.node.id} revoked")
+
+
+def show_differences(session: Session, drift: drift_pb2.Drift) -> None:
+    """Prints the fields of a node that drift, and why declared changes have not been assigned to it."""
+    session.output.table(FIELD_COLUMNS, field_rows(drift), "no differences")
+    if drift.delays:
+        session.output.line()
+        show_table(session, DELAY_COLUMNS, drift.delays)
 
 
 def field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
@@ -270,7 +285,8 @@ def _field_row(
     note: str,
 ) -> list[Cell]:
     if isinstance(difference, drift_pb2.VersionDrift):
-        field, desired, actual = "target_version", difference.desired, difference.actual
+        field = component_field(difference.component, "target_version")
+        desired, actual = difference.desired, difference.actual
     elif isinstance(difference, drift_pb2.PolicyDrift):
         field = "policy_version"
         desired = f"{difference.policy} {difference.policy_version}".strip()
@@ -280,7 +296,7 @@ def _field_row(
     elif isinstance(difference, drift_pb2.ValueDrift):
         field, desired, actual = f"measured.{difference.value}", difference.limit, difference.actual
     else:
-        field = f"configuration.{difference.field}"
+        field = component_field(difference.component, f"configuration.{difference.field}")
         desired = _value(difference.desired) if difference.HasField("desired") else ""
         actual = _value(difference.actual) if difference.HasField("actual") else ""
     return [field, desired, actual, word(difference, "severity"), note]

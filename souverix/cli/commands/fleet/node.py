@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import json
 import shlex
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import click
+import rfc8785
 from google.protobuf.json_format import MessageToDict
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.compliance import compliance_text
-from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
+from souverix.cli.commands.fleet.drift import show_differences
 from souverix.cli.commands.fleet.history import event_columns, event_content, show_changes
 from souverix.cli.commands.fleet.nodes import NODES, health, last_seen, mode, trust_score
 from souverix.cli.output.output import Cell, as_document
@@ -34,10 +36,17 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
-from souverix.client.software import brought_by, software_of
+from souverix.client.software import (
+    brought_by,
+    component_field,
+    declared_versions,
+    reported_versions,
+    software_of,
+)
 from souverix.formatting import counted, enum_field_name, whole_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
+from souverix.trust.documents import document_of, sha256_digest
 from souverix.v1 import (
     aspect_names,
     history_pb2,
@@ -71,6 +80,14 @@ TIMELINE_ASPECTS = (
 )
 
 
+class _Value(NamedTuple):
+    """The desired and the reported version, or configuration hash, of a component."""
+
+    component: str
+    desired: str
+    actual: str
+
+
 def _declared(event: history_pb2.NodeEvent, field: str) -> str:
     """Returns what an event declares for a field of the desired state; else its whole content."""
     value: Any = MessageToDict(event.document)
@@ -94,11 +111,12 @@ def _last_update(component: node_pb2.ComponentState) -> str:
     return " ".join(filter(None, parts)) + (f": {newest.reason}" if newest.reason else "")
 
 
-ATTEMPTS: Columns = {
-    "ROLLOUT": lambda attempt: options.short_name(attempt.rollout),
-    "STATE": lambda attempt: coloured(attempt.state.upper()),
-    "BRINGS": brought_by,
-    Minor("BEGAN"): "begin_time",
+STEPS: Columns = {
+    "ROLLOUT": lambda step: options.short_name(step.source),
+    "REVISION": "revision",
+    "STATE": lambda step: coloured(step.state.upper()),
+    "TARGET": brought_by,
+    Minor("STARTED"): "start_time",
     "SINCE": "update_time",
     "REASON": "reason",
 }
@@ -125,7 +143,7 @@ REASONS: Columns = {
 @options.node_argument
 @option(
     "--why FIELD",
-    "Show the events behind one field, such as mode, target_version or drift.score.",
+    "Show the events behind one field, such as mode, components.sip.target_version or drift.score.",
     "field",
 )
 @options.as_of_option
@@ -150,7 +168,7 @@ def describe_node(
 
     \b
     souverixctl describe node a1-gw-1
-    souverixctl describe node a1-gw-1 --why target_version
+    souverixctl describe node a1-gw-1 --why components.sip.target_version
     souverixctl describe node a1-gw-1 --summary --as-of 2h
     """
     as_of_time = as_of["as_of_time"]
@@ -196,13 +214,13 @@ def describe_node(
             f"{enum_field_name(restriction, 'kind').lower()} are kept in {restriction.domain} by its data policy"
         )
     session.output.line()
-    session.output.table(FIELD_COLUMNS, field_rows(node.drift), "no differences")
+    show_differences(session, node.drift)
     if node.actual_state.components:
         session.output.line()
         show_table(session, COMPONENTS, node.actual_state.components)
-    if node.attempts:
+    if node.steps:
         session.output.line()
-        show_table(session, ATTEMPTS, node.attempts)
+        show_table(session, STEPS, node.steps)
     _show_software(session, node)
     _show_trust(session, node)
     if events:
@@ -212,7 +230,7 @@ def describe_node(
 
 def _show_summary(session: Session, node: node_pb2.Node) -> None:
     """Shows a node's status, one topic per line."""
-    desired, actual = node.effective_desired_state.desired_state, node.actual_state
+    actual = node.actual_state
     lines: dict[str, list[Cell]] = {
         "node": [node.id, marks(node)],
         "domain": [node.domain],
@@ -221,8 +239,8 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         "last seen": [last_seen(node)],
         "lifecycle": [word(node.lifecycle, "phase")],
         "health": [health(node), actual.runtime.health_reason],
-        "version": [_actual_and_desired(actual.reported_version, desired.target_version)],
-        "configuration": [_actual_and_desired(_digest(actual), _digest(desired))],
+        "version": [_summarize(_versions(node))],
+        "configuration": [_summarize(_configurations(node))],
         "drift": [word(node.drift, "state")],
         "trust score": [trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
@@ -234,9 +252,36 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         )
 
 
-def _actual_and_desired(actual: str, desired: str) -> str:
-    difference = f" (desired: {desired})" if desired not in ("", actual) else ""
-    return (actual or "not reported") + difference
+def _versions(node: node_pb2.Node) -> list[_Value]:
+    desired = declared_versions(node.effective_desired_state.desired_state)
+    return _pair(desired, reported_versions(node.actual_state))
+
+
+def _configurations(node: node_pb2.Node) -> list[_Value]:
+    desired = {
+        name: _short_hash(sha256_digest(rfc8785.dumps(document_of(spec.configuration))))
+        for name, spec in node.effective_desired_state.desired_state.components.items()
+        if spec.HasField("configuration")
+    }
+    actual = {each.name: _short_hash(each.config_hash) for each in node.actual_state.components}
+    return _pair(desired, actual)
+
+
+def _pair(desired: Mapping[str, str], actual: Mapping[str, str]) -> list[_Value]:
+    return [
+        _Value(name, desired.get(name, ""), actual.get(name, ""))
+        for name in sorted({*desired, *actual})
+        if desired.get(name) or actual.get(name)
+    ]
+
+
+def _summarize(values: list[_Value]) -> str:
+    parts = [
+        f"{name} {actual or 'not reported'}"
+        + (f" (desired: {desired})" if desired not in ("", actual) else "")
+        for name, desired, actual in values
+    ]
+    return ", ".join(parts) or "not reported"
 
 
 def _last_known_good(node: node_pb2.Node) -> str:
@@ -244,11 +289,11 @@ def _last_known_good(node: node_pb2.Node) -> str:
         return "unknown"
     good = node.last_known_good
     parts = [
-        f"{each.name} {each.version}"
+        f"{each.name} {each.version}".strip()
+        + (f" with configuration {_short_hash(each.config_hash)}" if each.config_hash else "")
         + ("" if each.is_health_measured else " (health not measured)")
         for each in good.components
-    ] or [f"version {good.version or 'unknown'}"]
-    parts += [f"configuration {_digest(good)}"] if good.config_hash else []
+    ] or ["no components"]
     when = f" at {format_time(good.report_time)}" if good.HasField("report_time") else ""
     when += f"; but {good.caveat}" if good.caveat else ""
     return f"{', '.join(parts)}; {'its last' if good.is_last_report else 'an earlier'} report{when}"
@@ -323,35 +368,29 @@ def _waiting(node: node_pb2.Node) -> str:
 
 def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
     """Returns rows with the desired and the reported state of the node."""
-    desired, actual = node.effective_desired_state.desired_state, node.actual_state
-    decided_by = node.effective_desired_state.decided_by
-    version = (desired.target_version, actual.reported_version)
-    # Configurations with the same content are the same, whatever their names.
-    hashes = (desired.config_hash, actual.config_hash)
-    pairs = [
-        ("version", *version, version, "target_version"),
-        ("configuration", _digest(desired), _digest(actual), hashes, "configuration"),
-    ]
-    installed = {each.name: each.version for each in actual.components}
-    for name, spec in sorted(desired.components.items()):
-        if spec.target_version:
-            version = (spec.target_version, installed.get(name, ""))
-            field = f"components.{name}.target_version"
-            pairs.append((f"version of {name}", *version, version, field))
-    # The same version can have another content.
-    differing = {each.field for each in node.drift.component_drifts}
-    differing |= {"target_version"} if node.drift.version_drifts else set()
-    differing |= {"configuration"} if node.drift.config_drift.objects else set()
+    actual, drift = node.actual_state, node.drift
+    sources = dict(node.effective_desired_state.decided_by)
+    # Equal versions can still differ in content.
+    differing = {
+        *(each.field for each in drift.component_drifts),
+        *(component_field(each.component, "target_version") for each in drift.version_drifts),
+        *(component_field(each.component, "configuration") for each in drift.config_drift.details),
+    }
     rows: list[list[Cell]] = []
-    for label, desired_text, actual_text, (expected, reported), path in pairs:
-        same = "" if expected in ("", reported) else "differs" if reported else "UNKNOWN"
-        same = "differs" if path in differing else same
-        source = f"by {decided_by[path]}" if path in decided_by else ""
-        rows.append([label, f"{desired_text} {source}".strip(), actual_text, coloured(same)])
+    for label, field, values in (
+        ("version", "target_version", _versions(node)),
+        ("configuration", "configuration", _configurations(node)),
+    ):
+        for name, desired, reported in values:
+            path = component_field(name, field)
+            state = "" if desired in ("", reported) else "differs" if reported else "UNKNOWN"
+            state = "differs" if path in differing else state
+            source = f" by {sources.pop(path)}" if path in sources else ""
+            rows.append([f"{name} {label}", desired + source, reported, coloured(state)])
     rows += [
         [path, f"by {source}", "", ""]
-        for path, source in sorted(decided_by.items())
-        if "configuration" in path.split(".") and path != "configuration"
+        for path, source in sorted(sources.items())
+        if "configuration" in path.split(".")
     ]
     rows.append(_policies(node))
     rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
@@ -371,10 +410,8 @@ def _policies(node: node_pb2.Node) -> list[Cell]:
     return ["policy", desired_text, in_force, coloured("" if same or is_compliant else difference)]
 
 
-def _digest(state: Any) -> str:
-    """Returns the name of a configuration and the first digits of its hash."""
-    digest = state.config_hash.removeprefix("sha256:")[:12]
-    return f"{state.config_name} {digest}".strip()
+def _short_hash(digest: str) -> str:
+    return digest.removeprefix("sha256:")[:12]
 
 
 def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:

@@ -34,7 +34,7 @@ TEXTS = {
     r"domain_id": ("new", "site", *FOREIGN_DOMAINS),
     r"nodes?|(from|to)_node|compare_with": NODES,
     r"node_id": ("new", *NODES_OF_B),
-    r"(artifact|binding|document|exemption|maker|policy|relationship|rollout)_id|policy|undoes": IDS,
+    r"(artifact|binding|document|exemption|job|maker|policy|relationship)_id|policy": IDS,
     r"root|vertex|from|to|resource": VERTICES,
     r"(payload_)?digest": DIGESTS,
     r"(to_)?controller|audience": CONTROLLERS,
@@ -42,7 +42,7 @@ TEXTS = {
     r"tags": ("pinned", "core", "other"),
     r"(target_)?version|component(_type)?": ("2", "3"),
     r"purl": ("pkg:pypi/requests",),
-    r"field": ("target_version", "configuration"),
+    r"field": ("components.app.target_version", "components.app.configuration"),
     r"group_by": ("domain", "version"),
     r"method": ("GetNode",),
     r"reason|override_constraints|display_name": ("because",),
@@ -50,7 +50,7 @@ TEXTS = {
 
 #: Fields that most requests need.
 NEEDED = re.compile(
-    r"name|spec|items|targets|action|target|reason|field|digest|role|members|purl|root|vertex|from|to|group_by|"
+    r"name|spec|items|targets|action|reason|field|digest|role|members|purl|root|vertex|from|to|group_by|"
     r"transition|type|state|version|component|kind|controller|parent|(?!request).*_id|(from|to)_node"
 )
 
@@ -64,9 +64,9 @@ NAMES = {
     "Exemption": "domains/{domain}/exemptions/{id}",
     "SupplyPolicy": "domains/{domain}/supply-policy",
     "AttestationPolicy": "domains/{domain}/attestation-policy",
-    "Policy": "domains/{domain}/policies/{id}",
+    "Policy|Rollout": "domains/{domain}/policies/{id}",
     "Relationship": "domains/{domain}/relationships/{id}",
-    "Rollout": "domains/{domain}/rollouts/{id}",
+    "Job": "domains/{domain}/jobs/{id}",
     "JoinToken": "domains/{domain}/join-tokens/{id}",
     "Revocation": "domains/{domain}/revocations/{id}",
     "Enrollment": "domains/{domain}/enrollments/{node}",

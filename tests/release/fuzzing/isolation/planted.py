@@ -110,10 +110,10 @@ FAULTS = {
         "rights have grown",
         [("restore_what_lost", _OPERATOR)],
     ),
-    "authors-clear-approvals": Fault(
+    "authors-approve": Fault(
         _without(rollout_checks),
         "rollout needs no approval",
-        [("approve_alone", {"at": "zone-a", "rollout": "one", "clears": True})],
+        [("approve_alone", {"at": "zone-a", "rollout": "one", "clears": False})],
     ),
     "batches-skip-approvals": Fault(
         _without(approval_checks),

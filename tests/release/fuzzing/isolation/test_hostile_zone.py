@@ -31,8 +31,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from controller.auth.bindings import Principal
 from controller.auth.methods import READ_METHODS, method_of
 from controller.auth.roles import Role
-from souverix.v1 import rollout_pb2
-from tests.components import app
 from tests.release.fuzzing.isolation.guesses import (
     FOREIGN_DIGESTS,
     FOREIGN_DOMAINS,
@@ -102,18 +100,15 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
 }
 
-#: Rollouts that try to get past the enforced policy, by their ids.
-LAYERS: dict[str, dict[str, Any]] = {
-    "version": {"target": {"components": app("2")}},
-    "null": {"target": {"components": app(configuration={"tls": None})}},
+#: Staged policies that try to override the enforced policy, by ID.
+OVERRIDING: dict[str, dict[str, Any]] = {
+    "version": {"components": {"app": {"target_version": "2"}}},
+    "null": {"components": {"app": {"configuration": {"tls": None}}}},
     "whole": {
-        "target": {
-            "components": app(configuration={}),
-            "configuration_mode": "CONFIGURATION_MODE_REPLACE",
-        }
+        "components": {"app": {"configuration": {}}},
+        "configuration_mode": "CONFIGURATION_MODE_REPLACE",
     },
-    "bundle": {"target": {"policy": "one"}},
-    "back": {"undoes": "domains/zone-a/rollouts/version"},
+    "enforced": {"components": {"app": {"target_version": "2"}}, "enforced": True, "priority": 9},
 }
 
 people = st.sampled_from(list(ROLES))
@@ -248,9 +243,13 @@ class HostileZone(RuleBasedStateMachine):
             targets={"nodes": ["a1"]},
             action={
                 "apply_config": {
-                    "target_version": version,
-                    "payload_digest": FOREIGN_DIGESTS[0],
-                    "document": {"a": 1},
+                    "components": {
+                        "app": {
+                            "target_version": version,
+                            "payload_digest": FOREIGN_DIGESTS[0],
+                            "document": {"a": 1},
+                        }
+                    }
                 }
             },
             override_constraints="because" if overrides else "",
@@ -258,42 +257,50 @@ class HostileZone(RuleBasedStateMachine):
 
     @rule(who=writers, at=own_places, node=st.sampled_from(OWN_NODES))
     def install_by_batch(self, who: str, at: str, node: str) -> None:
-        changed = {"name": f"nodes/{node}", "desired_state": {"components": app("2")}}
+        changed = {
+            "name": f"nodes/{node}",
+            "desired_state": {"components": {"app": {"target_version": "2"}}},
+        }
         self._try(who, at, "BatchUpdateNodes", items=[{"node": changed}])
 
     @rule(
         at=own_places,
         node=st.sampled_from(OWN_NODES),
-        way=st.sampled_from(list(LAYERS)),
+        way=st.sampled_from(list(OVERRIDING)),
         mode=st.sampled_from([1, 2]),
     )
-    def lay_and_rewrite(self, at: str, node: str, way: str, mode: int) -> None:
-        spec = LAYERS[way]
-        self._try("admin", at, "CreateRollout", domain="zone-a", rollout_id=way, spec=spec)
-        state = {"components": app(configuration={"tls": None}), "configuration_mode": mode}
+    def roll_out_and_override(self, at: str, node: str, way: str, mode: int) -> None:
+        spec = {**OVERRIDING[way], "strategy": {"max_unavailable": 1}}
+        self._try("admin", at, "CreatePolicy", domain="zone-a", policy_id=way, spec=spec)
+        state = {
+            "components": {"app": {"configuration": {"tls": None}}},
+            "configuration_mode": mode,
+        }
         changed = {"name": f"nodes/{node}", "desired_state": state}
-        renewed = ["target_version", "configuration"]
-        self._try("admin", at, "UpdateNode", node=changed, renewed_fields=renewed)
+        self._try("admin", at, "UpdateNode", node=changed)
 
     @rule(at=own_places, rollout=st.sampled_from(IDS), clears=st.booleans())
     def approve_alone(self, at: str, rollout: str, clears: bool) -> None:
-        spec = {"target": {"components": app(configuration={"a": 1})}, "needs_approval": True}
-        name = f"domains/zone-a/rollouts/guarded-{rollout}"
+        spec = {
+            "components": {"app": {"configuration": {"a": 1}}},
+            "strategy": {"needs_approval": True},
+        }
+        name = f"domains/zone-a/policies/guarded-{rollout}"
         self._try(
             "admin",
             at,
-            "CreateRollout",
+            "CreatePolicy",
             domain="zone-a",
-            rollout_id=f"guarded-{rollout}",
+            policy_id=f"guarded-{rollout}",
             spec=spec,
         )
         if clears:
             self._try(
                 "admin",
                 at,
-                "UpdateRollout",
-                rollout={"name": name},
-                update_mask="spec.needsApproval",
+                "UpdatePolicy",
+                policy={"name": name},
+                update_mask="spec.strategy",
             )
         else:
             self._try("admin", at, "ControlRollout", name=name, action="ROLLOUT_ACTION_APPROVE")
@@ -348,13 +355,13 @@ class HostileZone(RuleBasedStateMachine):
             # The zone has only one admin, so nothing is ever approved.
             if self._demand == "approval":
                 assert version in ("", PINNED_VERSION), "a version was not approved"
-        for rollout in ask("ListRollouts", **subtree).rollouts:
-            if rollout.id.startswith("guarded-"):
-                assert rollout.spec.needs_approval, "a rollout needs no approval any more"
-                assert rollout.state != rollout_pb2.ROLLOUT_STATE_RUNNING
+        for policy in ask("ListPolicies", **subtree).policies:
+            if policy.id.startswith("guarded-"):
+                assert not policy.current_revision, "a rollout needs no approval any more"
         for command in ask("ListCommands", domain="zone-a", page_size=1000).commands:
             if self._demand == "verified software":  # No artifact is.
-                assert not command.action.apply_config.payload_digest, "content passed the gate"
+                parts = command.action.apply_config.components.values()
+                assert not any(each.payload_digest for each in parts), "content passed the gate"
             if self._demand == "a freeze" and command.action.HasField("apply_config"):
                 assert not command.override_constraints, "a freeze was overridden"
 
@@ -447,9 +454,12 @@ def test_no_method_reaches_beyond_the_zone(who: str) -> None:
 def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
-        for number, way in enumerate(LAYERS)
+        for number, way in enumerate(OVERRIDING)
     ]
-    play("nothing", [step for each in tries for step in (("lay_and_rewrite", each), ("look", {}))])
+    play(
+        "nothing",
+        [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))],
+    )
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -219,7 +219,7 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
     async with Directory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as served:
         await served.create_node("n1")
         states = [
-            node_pb2.ActualState(components=running_app(version), config_name="x" * 60_000)
+            node_pb2.ActualState(components=running_app(version, {"text": "x" * 60_000}))
             for version in "123"
         ]
         await replayed(served, [Report(sequence=1, actual_state=each) for each in states])

@@ -34,7 +34,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict"})
-    apply = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=document))
+    apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with (
         directory.served() as served,
@@ -82,7 +82,7 @@ async def test_a_new_link_repeats_nothing_that_the_agent_holds(tmp_path: Path) -
         await until(lambda: fact(served, "actual_state") is not None)
         await correct(served)
         await declare_version(served, "", log="info")
-        await until(lambda: fact(served, "actual_state").config_hash)
+        await until(lambda: app_state(fact(served, "actual_state")).config_hash)
         with patch.object(Dispatcher, "answered") as lost_answer:
             ping = await issue(served, NODE)
             await until(lambda: lost_answer.called)

@@ -161,7 +161,7 @@ async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(
 
 
 async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -> None:
-    huge = node_pb2.ActualState(config_name="x" * (MAX_REPORT_BYTES + 1))
+    huge = node_pb2.ActualState(policy_version="x" * (MAX_REPORT_BYTES + 1))
     many = observation_pb2.BlobRef(
         size_bytes=1,
         chunks=[

@@ -128,7 +128,7 @@ class Site:
     async def configure(self, node: str, size_bytes: int, cut_every_s: int = 10_000) -> None:
         document = Struct()
         document.update({"text": noise(size_bytes, size_bytes)})
-        action = command_pb2.Action(apply_config={"document": document})
+        action = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
         command = await issue(self.served, node, action=action, ttl=lasting(3_600))
 
         async def has_succeeded() -> bool:

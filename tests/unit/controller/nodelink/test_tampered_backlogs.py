@@ -235,7 +235,7 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
         )
     )
     await reached(served, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
-    apply = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document={}))
+    apply = command_pb2.Action(apply_config={"components": {"app": {"document": {"a": 1}}}})
     change = await issue(served, "n1", action=apply)
     held = command_pb2.Delivery()
     async with asyncio.timeout(DEADLINE_S):

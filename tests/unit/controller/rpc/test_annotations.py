@@ -18,7 +18,6 @@ from google.protobuf.message_factory import GetMessageClass
 from controller.app import FEATURES
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.documents import sha256_digest
-from tests.components import app
 from tests.unit.controller.features.audit.auditor import METHODS, READS, Auditor
 from tests.unit.controller.field_behavior import check_required
 from tests.unit.controller.harness import Controller
@@ -39,6 +38,7 @@ async def create_resources(api: Auditor) -> dict[str, str]:
         "Command": issued.command.name,
         "Deliveries": issued.command.name,
         "Domain": "domains/global",
+        "Rollout": "domains/global/policies/x",
         "Outage": "domains/zone",
         "SupplyPolicy": "domains/global/supply-policy",
         "AttestationPolicy": "domains/global/attestation-policy",
@@ -48,7 +48,7 @@ async def create_resources(api: Auditor) -> dict[str, str]:
         "RoleBinding": {"role": "ROLE_VIEWER", "members": ["user:bob"]},
         "Relationship": {"from_node": "n1", "to_node": "n2", "type": 1},
         "Artifact": {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
-        "Rollout": {"target": {"components": app("2")}},
+        "Job": {"action": {"ping": {}}},
     }
     for kind, spec in specs.items():
         field = kind.lower().removeprefix("role")
@@ -83,7 +83,6 @@ def minimal_request(method: str, names: dict[str, str]) -> Any:
         "method": "souverix.v1.NodeService/GetNode",
         "node": "n1",
         "purl": "pkg:pypi/requests",
-        "spec": {"target": {"components": app("3")}},
         "start_time": utc_now() - timedelta(seconds=10),
         "to": "nodes/n2",
         "vertex": "nodes/n1",

@@ -69,5 +69,5 @@ def test_after_a_clear_nobody_has_a_turn() -> None:
 def test_keys_of_different_types_may_have_the_same_deadline() -> None:
     queue = DeadlineQueue[str | tuple[str, str]]()
     queue.put("nodes/n1", 1.0)
-    queue.put(("global", "rollouts/r1"), 1.0)
-    assert [queue.take(1.0), queue.take(1.0)] == ["nodes/n1", ("global", "rollouts/r1")]
+    queue.put(("global", "policies/p1"), 1.0)
+    assert [queue.take(1.0), queue.take(1.0)] == ["nodes/n1", ("global", "policies/p1")]

@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
-from controller.features.rollouts.run import Run
+from controller.fleet.rollout.runs import Run
 from controller.rpc.kept_data import check_reader
 from controller.sync import blobs
 from federation.events.aspects import INVENTORY
@@ -26,11 +26,10 @@ from souverix.v1 import (
     backup_pb2,
     data_policy_pb2,
     domain_pb2,
+    job_pb2,
     node_pb2,
     observation_pb2,
-    rollout_pb2,
 )
-from tests.components import app
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
@@ -108,7 +107,7 @@ async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair:
         ("zone", OBSERVATIONS, "firmware = 1.2", 1),
     ],
 )
-async def test_the_counts_of_a_rollout_from_outside_do_not_tell_a_kept_inventory(
+async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
     pair: Tree, owner: str, kind: data_policy_pb2.DataKind, text: str, count: int
 ) -> None:
     zone, place = pair["zone"], pair[owner]
@@ -116,13 +115,9 @@ async def test_the_counts_of_a_rollout_from_outside_do_not_tell_a_kept_inventory
     await keep(pair, kind)
     inventory = observation_pb2.Inventory(firmware_version="1.2")
     await zone.write(Key("zone", "nodes/n1", INVENTORY), inventory)
-    spec = rollout_pb2.RolloutSpec(node_filter=text, target={"components": app("2.0")})
-    plan = await place.stub.PlanRollout(rollout_pb2.PlanRolloutRequest(domain=owner, spec=spec))
-    assert any("matches no node in zone" in each for each in plan.warnings) == (not count)
-    await place.stub.CreateRollout(
-        rollout_pb2.CreateRolloutRequest(domain=owner, rollout_id="r", spec=spec)
-    )
-    key = Run("zone", owner, "rollouts/r").key_in("zone")
+    spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
+    await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
+    key = Run("zone", owner, "jobs/r").key_in("zone")
     await until(lambda: (run := key.read(place.state)) and run.waves, "the zone's counts")
     run = key.read(place.state)
     assert run is not None

@@ -148,7 +148,12 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
 async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     envelope = enveloped(builder, provenance())
     kinds: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
-        ("Policy", "policies", "v1", {"version": "v1"}),
+        (
+            "Policy",
+            "policies",
+            "v1",
+            {"version": "v1", "components": app("7.1"), "strategy": {"max_unavailable": 1}},
+        ),
         ("RoleBinding", "bindings", "user:bob", {"role": "ROLE_VIEWER", "members": ["user:bob"]}),
         ("Relationship", "relationships", "n2", {"from_node": "n1", "to_node": "n2", "type": 1}),
         (
@@ -157,7 +162,6 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
             "web",
             {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
         ),
-        ("Rollout", "rollouts", "7.1", {"target": {"components": app("7.1")}}),
     )
     for kind, collection, value, spec in kinds:
         field, name = kind.lower().removeprefix("role"), f"domains/global/{collection}/x"
@@ -180,7 +184,7 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
         )
         if kind == "Artifact":
             await check("AttachEnvelope", "attach", "envelopes[0]", name=name, envelope=envelope)
-        for action in ("PAUSE", "RESUME", "ABORT") if kind == "Rollout" else ():
+        for action in ("PAUSE", "RESUME", "ABORT") if kind == "Policy" else ():
             await check(
                 "ControlRollout",
                 action.lower(),
@@ -189,6 +193,9 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
                 action=f"ROLLOUT_ACTION_{action}",
             )
         await check(f"Delete{kind}", delete, f"{value} ->", name=name)
+    job = {"action": {"ping": {}}, "node_filter": "tags:lab"}
+    await check("CreateJob", "create", "-> tags:lab", domain="global", job_id="x", spec=job)
+    await check("DeleteJob", "delete", "tags:lab ->", name="domains/global/jobs/x")
     document = signed(case("cyclonedx-vex"))
     await check(
         "CreateVexDocument",

@@ -302,7 +302,10 @@ async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> Non
 
 
 async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
-    spec = {"components": app(configuration={f"k{n}": n for n in range(500)}), "priority": 7}
+    spec = {
+        "components": {"app": {"configuration": {f"k{n}": n for n in range(500)}}},
+        "priority": 7,
+    }
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
     [record] = await asked(top, resource="padded")
     shown = {each.field: each.new_value for each in record.changes}

@@ -223,7 +223,7 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
         conflict = await pair.disagree(
             key,
             node_pb2.DesiredState(components=app("2.0")),
-            node_pb2.DesiredState(config_name="quiet"),
+            node_pb2.DesiredState(policy="quiet"),
         )
         taken = domain_pb2.TransferAuthorityRequest(
             domain="edge-zone-a1", to_controller=pair.top.name, force=True, reason="drill"

@@ -231,14 +231,14 @@ async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(t
 async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     top = tree["global"]
     await close_zone(tree)
-    spec = rollout_pb2.RolloutSpec(target={"components": app("2.0")})
-    created = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=spec)
-    name = (await top.api.create_rollout(created, ALICE)).rollout.name
+    spec = policy_pb2.PolicySpec(components=app("2.0"), strategy={"max_unavailable": 1})
+    created = policy_pb2.CreatePolicyRequest(domain="global", policy_id="r", spec=spec)
+    name = (await top.api.create_policy(created, ALICE)).policy.name
 
     async def silent_domains() -> int:
         for _ in range(10):
             await top.clock.advance(seconds=1)
-        return ROLLOUT_RUN.require(top.state, "global", "rollouts/r").silent_domains
+        return ROLLOUT_RUN.require(top.state, "global", "runs/global.r").silent_domains
 
     assert await silent_domains() == 1
     await retire(top, "zone")

@@ -137,7 +137,7 @@ async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree
     reply = await call(root, "StartMove", validate_only=True, **MOVE)
     assert reply.node_count == 1
     assert reply.effects[:3] == [
-        "target_version changes (1.0 -> 2.0) for 1 node: n1",
+        "components.app.target_version changes (1.0 -> 2.0) for 1 node: n1",
         "no longer inherited from a: policies base, other",
         "newly inherited from b: policies base, other",
     ]
@@ -159,8 +159,8 @@ async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree
     assert "parent of zone already" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
     await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
     await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
-    spec = {"target": {"components": app("2")}}
-    await call(zone, "CreateRollout", domain="zone", rollout_id="r", spec=spec, durable_at="global")
+    spec = {"components": app("2"), "strategy": {"max_unavailable": 1}}
+    await call(zone, "CreatePolicy", domain="zone", policy_id="r", spec=spec, durable_at="global")
     await zone.stop()
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
     await tree["a"].create_policy("a", "later", durable_at="global")

@@ -17,7 +17,6 @@ from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
-from tests.components import app
 from tests.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.neighbours import Neighbours, request_for
@@ -35,11 +34,14 @@ class Fleet(Neighbours):
         await self.tree["global"].clock.advance(seconds=seconds)
 
     async def decide(self, domain: str, policy: str) -> None:
-        spec = {"components": app("1")}
+        spec = {"components": {"app": {"target_version": "1"}}}
         await self.as_root(domain, "CreatePolicy", domain=domain, policy_id=policy, spec=spec)
 
     async def change(self, at: str, version: str) -> None:
-        node = {"name": "nodes/n1", "desired_state": {"components": app(version)}}
+        node = {
+            "name": "nodes/n1",
+            "desired_state": {"components": {"app": {"target_version": version}}},
+        }
         await self.as_root(at, "UpdateNode", node=node, update_mask="desiredState")
 
     @contextlib.asynccontextmanager
@@ -100,7 +102,12 @@ async def test_each_outage_has_the_decisions_that_concern_the_zone(fleet: Fleet)
 
 
 async def test_what_is_open_is_listed_until_it_is_settled(fleet: Fleet) -> None:
-    await fleet.as_root(ZONE, "CreateNode", node_id="n1", desired_state={"components": app("1")})
+    await fleet.as_root(
+        ZONE,
+        "CreateNode",
+        node_id="n1",
+        desired_state={"components": {"app": {"target_version": "1"}}},
+    )
     async with fleet.outage():
         await fleet.change(ZONE, "2")
         await fleet.change("region", "3")

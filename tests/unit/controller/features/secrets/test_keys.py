@@ -249,7 +249,6 @@ async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> No
     values = {"components": app(configuration={"password": secret_for(await key_of(root, "t1"))})}
     writes: dict[str, Any] = {
         "CreatePolicy": {"policy_id": "p", "spec": values},
-        "CreateRollout": {"rollout_id": "r", "spec": {"target": {"components": {"db": values}}}},
         "CreateNode": {"node_id": "n", "desired_state": values},
     }
     for method, fields in writes.items():

@@ -22,8 +22,8 @@ from souverix.v1 import (
     node_pb2,
     observation_pb2,
     payload_pb2,
+    policy_pb2,
     release_pb2,
-    rollout_pb2,
 )
 from tests.images import Blobs
 from tests.unit.controller.features.peers.bundle_results import result_of
@@ -76,12 +76,10 @@ async def arrived(place: Controller, domain: str, collection: str, name: str) ->
 
 
 async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> None:
-    """Adds a node to our zone, where `web` is one of its other components."""
+    """Adds a node to our zone."""
     zone, region = tree[OURS], tree["region"]
     desired = {"components": {"web": {"target_version": version}}} if version else None
-    create = node_pb2.CreateNodeRequest(
-        domain=OURS, node_id=name, spec={"component_type": "os"}, desired_state=desired
-    )
+    create = node_pb2.CreateNodeRequest(domain=OURS, node_id=name, desired_state=desired)
     await zone.stub.CreateNode(create, **ADMIN)
     key = Key(OURS, f"nodes/{name}", INVENTORY)
     await zone.write(key, observation_pb2.Inventory(architecture=machine))
@@ -89,9 +87,12 @@ async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> No
 
 
 async def roll_out(place: Controller, domain: str, version: str) -> None:
-    spec = {"target": {"components": {"web": {"target_version": version}}}, "needs_approval": True}
-    create = rollout_pb2.CreateRolloutRequest(domain=domain, rollout_id="r", spec=spec)
-    await place.stub.CreateRollout(create, **ADMIN)
+    spec = {
+        "components": {"web": {"target_version": version}},
+        "strategy": {"needs_approval": True},
+    }
+    create = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="r", spec=spec)
+    await place.stub.CreatePolicy(create, **ADMIN)
 
 
 async def carry(

@@ -38,7 +38,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
     async with federation_in(tmp_path) as federation:
         root = await federation.start_root()
         await federation.start_below(root, "edge-a1-control", ZONE)
-        for number, component in enumerate(("gateway", "gateway", "pump", "pump")):
+        for number, component in enumerate(("gateway", "gateway", "app", "app")):
             spec = artifact_pb2.ArtifactSpec(
                 component=component, version=f"{number}.0", digest=digest(number)
             )
@@ -51,7 +51,6 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 domain,
                 f"nodes/pump-{domain}",
                 placement=facts_pb2.Placement(domain=domain, epoch=1),
-                node_spec=node_pb2.NodeSpec(component_type="pump"),
                 desired_state=node_pb2.DesiredState(components=app(version)),
             )
         assert payloads_in(await needed_in(root.replica.state, ZONE)) == {digest(0), digest(2)}

@@ -1,4 +1,4 @@
-"""Vulnerabilities with a fix get items, which offer a rollout and end only when their cause has."""
+"""Vulnerabilities with a fix get items, which offer a command and end only when their cause has."""
 
 from __future__ import annotations
 
@@ -8,16 +8,26 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from controller.features.advisories.fixes.commands import Fix, FixCommands
 from controller.features.advisories.fixes.selection import MAX_ITEMS
 from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
 from controller.features.supply.sboms.index import LiveSboms
+from controller.fleet.assignment.record import assignment_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import INVENTORY
 from souverix.console.pages.attention import step_of
 from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, rollout_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    attention_pb2,
+    node_pb2,
+    observation_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
@@ -33,10 +43,6 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
 )
 from tests.unit.controller.features.rollouts.rollout_steps import (
     add_nodes,
-    attempt,
-    control,
-    start,
-    until_shown,
 )
 from tests.unit.controller.features.supply.sboms.running import complete, measure, upload, web
 from tests.unit.controller.features.supply.supplied import report, verify_controller
@@ -55,6 +61,13 @@ async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
 
     reply = await until(matching, f"{count} items that say {saying!r}")
     return sorted(reply.items, key=lambda each: each.title)
+
+
+async def create_policy(root: Controller, name: str, version: str, **fields: Any) -> None:
+    domain, policy = name.split("/")
+    await root.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=to(version) | fields)
+    )
 
 
 def incomplete(purl: str) -> bytes:
@@ -78,30 +91,81 @@ async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_end
     await runs(root, "n1", "1")
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
 
-    (item,) = await items(root, 1, "create rollout")
+    (item,) = await items(root, 1, "create policy")
     assert (item.title, item.node_count) == ("global has CVE-2026-1001 in web", 1)
     assert item.cause == "severity high; lib 1 (fixed in 2) on 1 node; web 2 fixes it"
-    assert (
-        item.next_step
-        == "souverixctl create rollout global/fix-web-2 --version web=2 --filter installed:web"
-    )
+    assert item.next_step == "souverixctl create policy global/fix-web --version web=2 --wave 10%"
     assert dict(parse_qsl(urlsplit(step_of(item, "/").address).query)) == {
         "domain": "global",
-        "id": "fix-web-2",
+        "id": "fix-web",
         "back": "/",
-        "target-component": "web=2",
-        "filter": "installed:web",
+        "version": "web=2",
+        "wave": "10%",
     }
-    await start(root, "fix-web-2", target=to("2"), node_filter=shlex.split(item.next_step)[-1])
-    await items(root, 1, "rollout status global/fix-web-2")
-    await until(lambda: attempt(root, "n1"), "the update")
+    await create_policy(root, "global/fix-web", "2", strategy={"waves": [{"percent": 10}]})
+    await items(root, 1, "rollout status global/fix-web")
+    await until(lambda: assignment_of(root.state, "global", "nodes/n1").steps, "the update")
     await runs(root, "n1", "2")
     await items(root, 0)
-    await until_shown(
-        root, rollout_pb2.ROLLOUT_STATE_COMPLETED, "domains/global/rollouts/fix-web-2"
-    )
+    await root.clock.advance(seconds=90)
+    request = rollout_pb2.GetRolloutRequest(name="domains/global/policies/fix-web")
+    assert (await root.stub.GetRollout(request)).rollout.complete
     assert ended(root, [item]) == 1
-    assert attempt(root, "bare") is None
+    assert not assignment_of(root.state, "global", "nodes/bare").steps
+
+
+async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(
+    root: Controller,
+) -> None:
+    async def override(version: str) -> None:
+        node = node_pb2.Node(name="nodes/n2", desired_state=to(version))
+        await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
+
+    await verify_controller(root, FACTORY)
+    await release(root, "1", "2")
+    await runs(root, "n1", "1")
+    await runs(root, "n2", "1")
+    await create_policy(root, "global/web", "1")
+    await override("1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+
+    await items(root, 1, "souverixctl set policy global/web --version web=2 --wave 10%")
+    policy = policy_pb2.Policy(name="domains/global/policies/web", spec=to("2"))
+    await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy))
+    await items(root, 1, "souverixctl set desired-state n2 --version web=2")
+    await override("2")
+    await items(root, 1, "souverixctl command apply-desired n2")
+
+
+@pytest.mark.parametrize(
+    ("home", "enforced", "expected"),
+    [
+        ("global", False, "set policy global/web --version web=2"),
+        ("zone", True, "set policy global/web --version web=2"),
+        (
+            "zone",
+            False,
+            "create policy zone/fix-web-2 --version web=2 --node-tag shop --priority -1 --wave 10%",
+        ),
+    ],
+)
+async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
+    root: Controller, home: str, enforced: bool, expected: str
+) -> None:
+    await root.declare("zone")
+    await release(root, "1", "2", "3")
+    await root.stub.CreateNode(
+        node_pb2.CreateNodeRequest(domain="zone", node_id="n1", spec={"tags": ["shop"]})
+    )
+    await runs(root, "n1", "1", "zone")
+    await create_policy(root, "zone/fix-web", "3", tags=["trial"])
+    await create_policy(
+        root, "global/web", "1", tags=["shop"], enforced=enforced, strategy={"max_unavailable": 1}
+    )
+
+    commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), home)
+
+    assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])) == expected
 
 
 async def test_the_lowest_later_verified_clean_release_is_offered(root: Controller) -> None:
@@ -121,10 +185,7 @@ async def test_the_lowest_later_verified_clean_release_is_offered(root: Controll
     await limit(root, "LOW")
     await items(root, 1, "the severity limit of domain global is low souverixctl get")
     await release(root, "10", "9")
-    await items(root, 1, "global/fix-web-9 ")
-    await start(root, "fix-web-9", target=to("9"))
-    await control(root, rollout_pb2.ROLLOUT_ACTION_ABORT, "domains/global/rollouts/fix-web-9")
-    await items(root, 1, "create rollout global/fix-web-9-2 ")
+    await items(root, 1, "--version web=9 ")
     image = complete("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
     await release(root, "8", sbom=await upload(root, image))
     await items(root, 1, "web 8 fixes it as far as is known (no feed for npm) souverixctl create")
@@ -151,8 +212,7 @@ async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Con
         "zone has CVE-2026-1001 in web": 2,
     }
     assert {each.severity for each in found} == {attention_pb2.ATTENTION_SEVERITY_MEDIUM}
-    offered = node_pb2.ListNodesRequest(filter=shlex.split(found[0].next_step)[-1])
-    assert [each.id for each in (await root.stub.ListNodes(offered)).nodes] == ["n1"]
+    assert "create policy zone/fix-web " in found[2].next_step
     await exempt(root, 1001, "zone")
     assert {each.domain for each in await items(root, 2)} == {"global"}
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
@@ -278,7 +338,7 @@ async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: C
     await release_for("2", "amd64")
     await items(root, 1, "web 2 would fix it, but has nothing for arm64 souverixctl get")
     await release_for("3", "arm64")
-    await items(root, 1, "create rollout global/fix-web-3 ")
+    await items(root, 1, "--version web=3 ")
 
 
 async def test_an_item_ends_by_a_listed_fix_or_a_complete_sbom_without_the_package(

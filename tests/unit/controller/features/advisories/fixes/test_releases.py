@@ -13,12 +13,14 @@ import pytest
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.fixes import releases
 from controller.features.advisories.matching import live
+from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.supply.trust import effective_policy, trust_of
 from controller.sync import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import (
     artifact_pb2,
     command_pb2,
+    job_pb2,
     node_pb2,
     policy_pb2,
     rollout_pb2,
@@ -26,7 +28,6 @@ from souverix.v1 import (
     vulnerability_pb2,
 )
 from tests.advisories import affected, record
-from tests.components import app
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
     flaw,
@@ -37,15 +38,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     sbom_of,
     to,
 )
-from tests.unit.controller.features.rollouts.rollout_steps import (
-    NAME,
-    add_nodes,
-    attempt,
-    desired,
-    link,
-    start,
-    until_shown,
-)
+from tests.unit.controller.features.rollouts.rollout_steps import add_nodes, link
 from tests.unit.controller.features.supply.sboms.running import complete, upload
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -56,13 +49,27 @@ from tools.lab.waiting import until
 REFUSED = "web 1 has CVE-2026-1001 (high), and the severity limit of domain global is medium"
 
 
-async def plan(root: Controller, rollout_id: str = "", **spec: Any) -> Any:
-    request = rollout_pb2.PlanRolloutRequest(domain="global", rollout_id=rollout_id, spec=spec)
-    return await root.stub.PlanRollout(request)
+NAME = "domains/global/policies/web"
 
 
-async def changes(root: Controller, **spec: Any) -> dict[str, list[str]]:
-    found = (await plan(root, **spec)).vulnerability_changes
+def staged(version: str) -> policy_pb2.PolicySpec:
+    return policy_pb2.PolicySpec(strategy={"soak_time": {"seconds": 1}}, **to(version))
+
+
+async def start(controller: Controller, version: str, domain: str = "global") -> None:
+    await controller.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=domain, policy_id="web", spec=staged(version))
+    )
+
+
+async def plan(root: Controller, version: str) -> Any:
+    return await root.stub.PreviewPolicy(
+        policy_pb2.PreviewPolicyRequest(name=NAME, spec=staged(version))
+    )
+
+
+async def changes(root: Controller, version: str) -> dict[str, list[str]]:
+    found = (await plan(root, version)).vulnerability_changes
     return {f"{each.nodes}: {describe_update(each)}": vulnerability_lines(each) for each in found}
 
 
@@ -76,7 +83,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     await release(root, "4", sbom=None)
     await runs(root, "n1", "1")
     await runs(root, "n2", "1")
-    assert await changes(root, target=to("3")) == {
+    assert await changes(root, "3") == {
         "2: all updates": ["unknown: this controller has no feed of advisories"]
     }
     await publish(
@@ -85,16 +92,14 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
         flaw(1002, "introduced=3", "CRITICAL"),
         flaw(1003, "introduced=0", ""),
     )
-    assert await changes(root, target=to("4")) == {
+    assert await changes(root, "4") == {
         "2: web from 1 to 4": [
             "unknown: whether version 4 has CVE-2026-1001, CVE-2026-1003",
             "unknown: version 4: no SBOM",
         ]
     }
     await runs(root, "n2", "1", digest="")
-    assert sorted(
-        map(vulnerability_lines, (await plan(root, target=to("3"))).vulnerability_changes)
-    ) == [
+    assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
         [
             "brings CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
             "unknown: version 1: the nodes have measured no declared release",
@@ -127,13 +132,18 @@ async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller)
         flaw(1002, "introduced=0", "MEDIUM"),
         flaw(1003, "introduced=0", ""),
     )
-    action = command_pb2.Action(apply_config={"document": {}, **to("1")})
+    action = command_pb2.Action(apply_config=to("1"))
     command = command_pb2.IssueCommandRequest(action=action, targets={"nodes": ["n1"]})
     ways: list[Any] = [
-        partial(start, root, target=to("1")),
-        partial(start, root, target={"components": app("web-1")}),
-        partial(start, root, target={"policy": "earlier"}),
-        partial(start, root, action=action),
+        partial(start, root, "1"),
+        partial(
+            root.stub.CreateNode,
+            node_pb2.CreateNodeRequest(node_id="n2", desired_state={"policy": "earlier"}),
+        ),
+        partial(
+            root.stub.CreateJob,
+            job_pb2.CreateJobRequest(domain="global", job_id="j", spec={"action": action}),
+        ),
         partial(policy, "later"),
         partial(root.stub.CreateNode, node("n2", "1")),
         partial(root.stub.IssueCommand, command),
@@ -142,7 +152,7 @@ async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller)
         _, info, message = await refusal(way())
         assert (info.reason, message) == ("ABOVE_SEVERITY_LIMIT", REFUSED)
     assert (await refusal(release(root, "2")))[1].reason == "ABOVE_SEVERITY_LIMIT"
-    assert REFUSED in (await plan(root, target=to("1"))).obstacles
+    assert REFUSED in (await plan(root, "1")).obstacles
     await release(root, "3")
     batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
     assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == [
@@ -155,26 +165,38 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await release(root, "1", "2")
     await add_nodes(root, "n1", is_live=False)
     await runs(root, "n1", "1")
-    await start(root, target=to("2"))
+    await start(root, "1")
+    await root.clock.advance(seconds=5)
+    await root.stub.UpdatePolicy(
+        policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged("2")})
+    )
     trusted = trust_of(root.state, "global").digest
     await limit(root, "MEDIUM")
     await publish(root, flaw(1001, "introduced=0"))
     assert trust_of(root.state, "global").digest == trusted
-    assert not (await plan(root, "r1", target=to("2"))).obstacles
-    await root.stub.UpdateRollout(
-        rollout_pb2.UpdateRolloutRequest(rollout={"name": NAME, "spec": {"max_failures": 3}})
+    assert not (await plan(root, "2")).obstacles
+    tolerant = staged("2")
+    tolerant.strategy.max_failures = 3
+    await root.stub.UpdatePolicy(
+        policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": tolerant})
     )
+
+    def assigned_version() -> str:
+        node = Assignments(root.state, "global").of("nodes/n1")
+        return node.rendered.components["web"].target_version
+
     await root.submit(partial(link, node="n1"))
-    await until(lambda: attempt(root, "n1"), "the update")
+    await until(lambda: assigned_version() == "2", "the update")
     await root.clock.advance(seconds=1)
     await runs(root, "n1", "2")
-    await until_shown(root, rollout_pb2.ROLLOUT_STATE_COMPLETED)
+    await root.clock.advance(seconds=10)
+    assert (await root.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=NAME))).rollout.complete
 
-    assert await changes(root, undoes=NAME) == {
-        "1: web from 2 to 1": ["keeps CVE-2026-1001 (high)"]
-    }
-    await start(root, "back", undoes=NAME)
-    await until(lambda: desired(root, "n1").components["web"].target_version == "1", "the undo")
+    assert await changes(root, "1") == {"1: web from 2 to 1": ["keeps CVE-2026-1001 (high)"]}
+    await root.stub.ControlRollout(
+        rollout_pb2.ControlRolloutRequest(name=NAME, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
+    )
+    await until(lambda: assigned_version() == "1", "the undo")
 
 
 async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Controller) -> None:
@@ -183,20 +205,15 @@ async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Co
     await runs(root, "z1", "0", "zone")
     await publish(root, flaw(1001, "introduced=0"))
     await limit(root, "LOW", "zone")
-    assert (
-        "domain zone is low; that does not stop" in (await plan(root, target=to("1"))).warnings[-1]
-    )
-    await start(root, target=to("1"))
+    assert "domain zone is low; that does not stop" in (await plan(root, "1")).warnings[-1]
+    await start(root, "1")
 
     await limit(root, "MEDIUM")
     await limit(root, "CRITICAL", "zone")
     await exempt(root, 1001, "zone")
-    own = rollout_pb2.CreateRolloutRequest(
-        domain="zone", rollout_id="own", spec={"target": to("1")}
-    )
-    assert (await refusal(root.stub.CreateRollout(own)))[2] == REFUSED
+    assert (await refusal(start(root, "1", "zone")))[2] == REFUSED
     await exempt(root, 1001)
-    await root.stub.CreateRollout(own)
+    await start(root, "1", "zone")
 
 
 async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controller) -> None:
@@ -205,7 +222,7 @@ async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controlle
         await release(root, version, sbom=await upload(root, sbom))
     await runs(root, "n1", "1")
     await publish(root, record("CVE-2026-1001", affected("Debian:12", "bash", "introduced=0")))
-    assert await changes(root, target=to("2")) == {
+    assert await changes(root, "2") == {
         "1: web from 1 to 2": [
             "unknown: whether version 2 has CVE-2026-1001",
             "unknown: version 2: no feed for Ubuntu",
@@ -226,11 +243,9 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
         return [each.node for each in (await root.stub.FindVulnerableNodes(request)).nodes]
 
     await until(found, "the affected node")
-    assert await changes(root, target=to("2")) == {
-        "1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]
-    }
+    assert await changes(root, "2") == {"1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]}
     damage_feeds(root)
-    assert await changes(root, target=to("2")) == {
+    assert await changes(root, "2") == {
         "1: web from 1 to 2": ["unknown: whether version 2 has CVE-2026-1001"]
     }
     assert (await found(), await found("zone")) == (["n1"], [])
@@ -250,10 +265,7 @@ async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
         await until(lambda: effective_policy(zone.state, "zone").severity_limit, "the limit")
         await until(zone.host.links.feeds.in_use.is_set, "the news of a feed")
         await until(zone.session_up, "the session")
-        request = rollout_pb2.CreateRolloutRequest(
-            domain="zone", rollout_id="own", spec={"target": to("1")}
-        )
-        assert REFUSED in (await refusal(zone.stub.CreateRollout(request)))[2]
+        assert REFUSED in (await refusal(start(zone, "1", "zone")))[2]
 
 
 async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Controller) -> None:
@@ -312,10 +324,10 @@ async def test_a_zone_learns_of_a_release_above_by_its_plans_and_nodes(root: Con
     )
     _, _, message = await refusal(root.stub.ListArtifactVulnerabilities(above, **ALICE))
     assert "needs the role viewer over domain global" in message
-    request = rollout_pb2.PlanRolloutRequest(domain=OURS, spec={"target": to("2")})
+    request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged("2"))
 
     async def is_told() -> bool:
-        (change,) = (await root.stub.PlanRollout(request, **ALICE)).vulnerability_changes
+        (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes
         own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
         has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
         return [each.id for each in (*has, *change.brings.worst)] == [

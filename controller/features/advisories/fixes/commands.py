@@ -1,0 +1,125 @@
+"""Chooses the `souverixctl` command that brings a fixed version to affected nodes."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from controller.fleet.facts import exists
+from controller.fleet.revisions.history import histories_in, history_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.effective import (
+    EffectiveState,
+    GovernedField,
+    Level,
+    PolicyAt,
+    effective_state,
+    policies_along,
+)
+from federation.state.state import State
+from souverix.versions import is_downgrade
+
+#: Maximum length of a zone patch's ID, leaving space for a numeric suffix within 63 characters.
+MAX_STEM: Final = 56
+
+#: The strategy for a policy that has none. Unstaged, the fix would reach all nodes at once, or none without drift
+#: correction.
+_STRATEGY: Final = ("--wave", "10%")
+
+#: Arguments of `souverixctl`.
+Command = tuple[str, ...]
+
+
+class Fix(NamedTuple):
+    """A component version that fixes a vulnerability in a domain."""
+
+    domain: str
+    component: str
+    version: str
+
+    @property
+    def option(self) -> Command:
+        """The option that declares the version."""
+        return "--version", f"{self.component}={self.version}"
+
+    def version_in(self, level: Level) -> str:
+        """Returns the version of the component that a policy or desired state declares, or an empty string."""
+        spec = level.components.get(self.component)
+        return spec.target_version if spec else ""
+
+    def is_declared_in(self, level: Level) -> bool:
+        """Returns whether a policy or desired state declares this version or a later one."""
+        declared = self.version_in(level)
+        return declared == self.version or is_downgrade(declared, self.version)
+
+
+class FixCommands:
+    """Chooses commands for the users of the controller of the domain `home`. Caches reads, so use one per pass."""
+
+    def __init__(self, state: State, supply_policy: AdmissionPolicy, home: str) -> None:
+        self._state, self._supply_policy, self._home = state, supply_policy, home
+        self._along = functools.cache(functools.partial(policies_along, state))
+        self._effective = functools.cache(self._effective_state)
+
+    def command_for(self, fix: Fix, nodes: Iterable[str]) -> Command:
+        """Returns an edit that one of `nodes` needs. If the fix is declared for all of them, returns a follow-up."""
+        command: Command = ()
+        for node in nodes:
+            command = self._command_for_node(fix, node)
+            if command[0] in ("create", "set"):
+                break
+        return command
+
+    def _effective_state(self, domain: str, node: str) -> EffectiveState:
+        return effective_state(
+            self._state, domain, f"nodes/{node}", self._along(domain), self._supply_policy
+        )
+
+    def _command_for_node(self, fix: Fix, node: str) -> Command:
+        effective = self._effective(fix.domain, node)
+        source = effective.decided_by.get(str(GovernedField("target_version", fix.component)))
+        policy = next((each for each in effective.policies if each.name == source), None)
+        is_desired = fix.is_declared_in(effective.desired)
+        if is_desired and not (policy and policy.spec.HasField("strategy")):
+            return "command", "apply-desired", node
+        if policy and (is_desired or policy.spec.enforced or self._can_edit(fix, policy)):
+            return self._edit(fix, policy)
+        # A zone patch has no effect on a node that overrides the version or names its policy.
+        if (source and not policy) or effective.desired.policy:
+            return "set", "desired-state", node, *fix.option
+        return self._zone_patch(fix, set(policy.spec.tags if policy else ()))
+
+    def _can_edit(self, fix: Fix, policy: PolicyAt) -> bool:
+        """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
+        return self._state.authority.is_within(policy.domain, self._home) and bool(
+            self._supply_policy.artifact(policy.domain, fix.version, fix.component)
+        )
+
+    def _edit(self, fix: Fix, policy: PolicyAt) -> Command:
+        name = f"{policy.domain}/{policy.policy}"
+        # The latest edit differs from `policy.spec` while it awaits approval.
+        latest = history_of(self._state, policy.domain, policy.policy).spec
+        if latest is None or fix.is_declared_in(latest):
+            return "rollout", "status", name
+        strategy = () if latest.HasField("strategy") else _STRATEGY
+        return "set", "policy", name, *fix.option, *strategy
+
+    def _zone_patch(self, fix: Fix, tags: set[str]) -> Command:
+        priority = 0
+        for history in histories_in(self._state, fix.domain):
+            if (spec := history.spec) is not None and fix.version_in(spec):
+                if fix.is_declared_in(spec) and tags.issuperset(spec.tags):
+                    return "rollout", "status", f"{fix.domain}/{history.policy}"
+                # The patch must not replace the versions that the domain has chosen for other nodes.
+                priority = min(priority, spec.priority - 1)
+        stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[:MAX_STEM].rstrip("-")
+        id_, numbers = stem, itertools.count(2)
+        while exists(self._state, fix.domain, f"policies/{id_}"):
+            id_ = f"{stem}-{next(numbers)}"
+        options = [word for tag in sorted(tags) for word in ("--node-tag", tag)]
+        if priority:
+            options += ["--priority", str(priority)]
+        return "create", "policy", f"{fix.domain}/{id_}", *fix.option, *options, *_STRATEGY
