@@ -28,7 +28,9 @@ def export_another_federation(fleet: Fleet, directory: Path) -> None:
         ctl("create node gw-2 --domain cell-1 --kind gateway")
         ctl("set desired-state gw-1 --policy base --config app:port=5060")
         ctl("create relationship gw-1 gw-2 --type signaling --id pair")
-        ctl("create rollout site-1/gateway --version app=2.0 --wave 10% --needs-approval")
+        ctl("create policy site-1/gateway --version gateway=2.0 --wave 10%")
+        ctl("set supply-policy site-1 --severity-limit high")
+        ctl("set attestation-policy cell-1 --interval 1h")
         ctl("create role-binding site-1/on-call --role operator --member user:bob")
         ctl("export", directory)
         ctl("diff -f", directory)
@@ -44,6 +46,7 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
     ctl, files = fleet.root.ctl, fleet.directory / "files"
     export_another_federation(fleet, files)
     assert sorted(contents(files)) == [
+        "cell-1/attestation-policy.yaml",
         "cell-1/domain.yaml",
         "cell-1/nodes/gw-1.yaml",
         "cell-1/nodes/gw-2.yaml",
@@ -55,7 +58,8 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
         "site-1/bindings/on-call.yaml",
         "site-1/domain.yaml",
         "site-1/policies/base.yaml",
-        "site-1/rollouts/gateway.yaml",
+        "site-1/policies/gateway.yaml",
+        "site-1/supply-policy.yaml",
         "site-2/domain.yaml",
     ]
 
@@ -73,19 +77,20 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
     ctl("create node by-hand --domain cell-1")
     policy = files / "site-1/policies/base.yaml"
     policy.write_text(policy.read_text().replace("debug", "warning"))
-    assert ctl("diff --prune -f", files, code=ExitCode.DIFFERENT).out.splitlines() == [
+    assert ctl("diff --prune -f", files, code=ExitCode.DIFFERENT).out.splitlines()[:3] == [
         "~ policy site-1/base",
         '    spec.components.app.configuration.log.level: "debug" → "warning"',
+        "    plan: changes the desired state of 3 nodes at once",
     ]
     assert "1 change made" in ctl("apply --prune -f", files).err
-    assert "as the files say" in ctl("apply --prune -f", files).err
+    assert "made" not in ctl("apply --prune -f", files).err
     assert fleet.root.node("gw-1").spec.zone == "north"
 
     # Pruning deletes the resources whose files are gone, but not manually created ones.
     for name in (
         "cell-1/relationships/pair",
         "cell-1/nodes/gw-2",
-        "site-1/rollouts/gateway",
+        "site-1/policies/gateway",
         "site-2/domain",
         "cell-2/domain",
     ):

@@ -21,7 +21,6 @@ ADD = ("--updater", "web=files", "--version", "web=1")
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """The owner of the node `open` allows applications, that of `shut` does not."""
-    monkeypatch.setitem(CONSTANTS, "controller.features.rollouts.reconciler.POLL_INTERVAL_S", 0.2)
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     allowed = (
         f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
@@ -55,19 +54,21 @@ def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
     assert site.ctl.run("command", "apply-desired", "shut", "--wait").code
     site.ctl("command", "apply-desired", "open", "--wait")
     wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "no drift")
-    assert "mainComponent" not in drift("open")
     assert (
         "policies/web"
         in site.ctl("describe", "node", "open", "--why", "components.web.updater", "-o", "json").out
     )
     data.touch()
 
-    site.ctl("delete", "policy", "site/web")
+    site.ctl("set", "node", "open", "--tag", "trial")
     site.ctl("set", "domain", "site", "--drift-correction", "correct")
-    removal = site.roll_out("remove", "--updater", "web=removed", nodeFilter="id = open")
+    removal = site.roll_out(
+        "remove", "--updater", "web=removed", "--node-tag", "trial", "--priority", "1"
+    )
     removal.reaches("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (False, True)
-    removal.undo().reaches("COMPLETED", succeeded=1)
+    site.ctl("delete", "policy", removal.name)
+    removal.reaches("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (True, True)
 
     site.ctl("set", "desired-state", "open", "--updater", "web=purged")
@@ -77,10 +78,14 @@ def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
         assert "DRIFT_STATE_IN_SPEC" in drift("open")
         assert not program.parent.exists()
 
+    site.ctl("delete", "policy", "site/web")
+    site.ctl("set", "desired-state", "open", "--updater", "web=")
     addition = site.roll_out("add", *ADD)
-    addition.reaches("COMPLETED", succeeded=1, skipped=1)
-    assert "has not allowed" in addition.do("explain", "-o", "json")
+    addition.reaches("TAIL", succeeded=1, deferred=1)
+    assert "has not allowed" in addition.do("status", "-o", "json")
     data.touch()
-    addition.undo().reaches("COMPLETED", succeeded=1)
+    site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches(
+        "COMPLETED", succeeded=1, unchanged=1
+    )
     assert (program.exists(), data.exists()) == (False, True)
     assert (directory / "calls").read_text().splitlines() == ["start web 1", "stop web 1"] * 3

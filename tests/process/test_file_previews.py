@@ -82,11 +82,11 @@ def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_p
     wait_until(lambda: written.read_text() == "oslo:80\n", "the corrected file")
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
 
-    target = {"components": {"web": {"configuration": {"port": 82}}}}
-    site.roll_out("port", target=target).reaches("COMPLETED", succeeded=1)
+    site.roll_out("port", "--config", "web:port=82", "--priority", "1").reaches(
+        "COMPLETED", succeeded=1
+    )
     assert written.read_text() == "oslo:82\n"
     preview({"port": 80, "unused": 1}, 0)
-    assert "-oslo:82\n+oslo:83\n" in preview({"port": 83}, 9)
 
     for command, files, cause in (
         ("create policy site/bad", {"a": "{% if %}"}, "a, line 1"),

@@ -77,11 +77,11 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
         owed = {"messages": "", "versionUpdates": "1", "configUpdates": "1", "policyUpdates": "1"}
         assert backlog(absent) == owed
 
-        modem = {"components": {"modem": {"targetVersion": "3.1"}}}
-        rollout = site.roll_out("modem", "--filter", f"id = {absent.id}", target=modem)
+        ctl("set", "node", absent.id, "--tag", "trial")
+        rollout = site.roll_out("modem", "--node-tag", "trial", "--version", "modem=3.1")
         site.await_nodes("pending_rollouts = 1", absent)
         assert backlog(absent) == owed | {"pendingRollouts": "1"}
-        rollout.do("abort")
+        ctl("delete", "policy", rollout.name)
         assert backlog(absent) == owed
 
         ctl("set", "policy", "west/apps", "--version", "app=3.0")

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from google.protobuf.struct_pb2 import Struct
-from souverix.versions import is_downgrade
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
@@ -15,6 +14,7 @@ from controller.fleet.twin.configuration_drift import spell_path
 from controller.fleet.twin.documents import Keys, changes, value_at
 from controller.fleet.twin.effective import EffectiveState
 from souverix.internal.v1.assignment_pb2 import StepComponent
+from souverix.versions import is_downgrade
 
 #: Maximum number of keys, versions or domains in one warning.
 MAX_LISTED: Final = 8
@@ -27,7 +27,7 @@ class NodeUpdate:
         self, node: AssignedNode, after: EffectiveState, sees: Callable[[str], bool]
     ) -> None:
         self._node, self._sees, self._supply_policy = node, sees, node.assignments.supply_policy
-        self._before = node.rendered
+        self._before, self._declared = node.rendered, after.desired.components
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
         self._differing = sorted(
             name
@@ -43,7 +43,7 @@ class NodeUpdate:
         """Yields what will not work, and what a rollback could not restore."""
         report = self._node.report
         for name, reason in self._after.guarded.items():
-            if self._before.guarded.get(name) != reason:
+            if self._node.effective.desired.components.get(name) != self._declared[name]:
                 yield f"{name} will not be updated: {reason}"
         for name in self._differing:
             spec = self._after.components[name]

@@ -11,10 +11,11 @@ import grpc
 import pytest
 import yaml
 
-from souverix.cli.commands.declarations import OWNER_LABEL, read_declarations
+from souverix.cli.commands.declarations import read_declarations
+from souverix.cli.commands.fleet.policies import OWNER_LABEL
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
-from souverix.v1 import domain_pb2, node_pb2, policy_pb2, receipt_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
 from tests.components import app, running_app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
@@ -42,49 +43,65 @@ def declared(name: str = "base", **spec: object) -> dict[str, object]:
     return {"policy": {"name": f"a1/{name}", "spec": spec}}
 
 
-async def test_only_fields_that_the_file_mentions_are_changed_and_null_removes_one(
+async def test_a_policy_document_replaces_the_whole_spec(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    present = policy(
-        version="v1",
-        priority=5,
-        tags=["lab"],
-        constraints={"min_battery_pct": 20, "requires_online": True},
-        components=app(configuration={"log": {"level": "debug"}, "port": 1}),
+    controller.on(
+        policy_pb2.GetPolicyRequest, policy(priority=5, components=app(configuration={"tls": 1}))
     )
-    controller.on(policy_pb2.GetPolicyRequest, present)
+    controller.on(policy_pb2.PreviewPolicyRequest, policy_pb2.PreviewPolicyResponse())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
-    fleet = written(
-        tmp_path,
-        declared(
-            version="v2",
-            tags=None,
-            constraints={"min_battery_pct": 30},
-            components=app(configuration={"log": {"level": "debug"}}),
-        ),
-    )
+    spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
+    fleet = written(tmp_path, declared("base", **spec))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
     assert sorted(ran.out.splitlines()) == [
-        "    spec.components.app.configuration.port: 1 → none",
-        "    spec.constraints.minBatteryPct: 20 → 30",
-        '    spec.tags: ["lab"] → none',
-        '    spec.version: "v1" → "v2"',
+        "    plan: changes no node",
+        "    spec.components.app.configuration.tls: 1 → true",
+        "    spec.priority: 5 → none",
+        "    spec.strategy: none → {}",
         "~ policy a1/base",
     ]
     (request,) = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert request.policy == policy_pb2.Policy(
-        name="domains/a1/policies/base",
-        etag="etag of base",
-        spec={
-            "version": "v2",
-            "constraints": {"min_battery_pct": 30, "requires_online": True},
-            "components": app(configuration={"log": {"level": "debug"}}),
-        },
+        name="domains/a1/policies/base", etag="etag of base", spec=spec
     )
-    assert list(request.update_mask.paths) == [
-        "spec.components", "spec.constraints", "spec.tags", "spec.version",
-    ]  # fmt: skip
+    assert request.update_mask.paths == ["spec"]
+
+
+async def test_a_node_keeps_omitted_fields_and_null_removes_one(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    constraints = {"min_battery_pct": 20, "requires_online": True}
+    node = node_pb2.Node(
+        name="nodes/n1",
+        spec={"zone": "north", "tags": ["lab"]},
+        desired_state={"constraints": constraints},
+    )
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=RECEIPT))
+    document = {
+        "name": "n1",
+        "spec": {"tags": None},
+        "desiredState": {"constraints": {"minBatteryPct": 30}},
+    }
+    await ctl(
+        "apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller)
+    )
+    (request,) = controller.requests(node_pb2.UpdateNodeRequest)
+    assert request.update_mask.paths == ["desired_state.constraints", "spec.tags"]
+    assert request.node.desired_state.constraints == node_pb2.Constraints(
+        min_battery_pct=30, requires_online=True
+    )
+    assert not request.node.spec.tags
+
+
+def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: Path) -> None:
+    written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
+    _, (declaration,) = read_declarations(tmp_path)
+    current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
+    assert declaration.applied_to(current).spec == artifact_pb2.SupplyPolicySpec(
+        pin_successions=[b"a", b"b"]
+    )
 
 
 async def test_what_get_prints_is_a_file_without_a_change(
@@ -95,7 +112,7 @@ async def test_what_get_prints_is_a_file_without_a_change(
         id="n1",
         domain="a1",
         etag="e1",
-        desired_state={"components": app(configuration={"a": 1}), "config_hash": "sha256:1"},
+        desired_state={"components": app(configuration={"a": 1})},
         actual_state={"components": running_app("1.0")},
     )
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
@@ -173,10 +190,13 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     present = policy(version="v1", labels={OWNER_LABEL: "core", "a": "b"})
     controller.on(policy_pb2.GetPolicyRequest, present)
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
+    controller.on(
+        rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout={"complete": True})
+    )
     address = await serve(controller)
     unchanged = written(tmp_path, declared(version="v1", labels={"a": "b"}))
     assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
-    fleet = written(tmp_path, declared(version="v1"), {"owner": "edge"})
+    fleet = written(tmp_path, declared(version="v1", labels={"a": "b"}), {"owner": "edge"})
     refused = await ctl("apply", "-f", fleet, "--server", address)
     assert refused.exit_code == ExitCode.FAILED
     assert "fleet.yaml, document 1: it belongs to core" in refused.err

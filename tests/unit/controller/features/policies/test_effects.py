@@ -24,24 +24,17 @@ from tests.unit.controller.features.rollouts.two_people import (
     OLGA,
     add_node,
     serving_people,
-    start,
-    version_of,
     write,
 )
 from tests.unit.controller.harness import Controller
-from tools.lab.waiting import until
 
 NAME = "domains/zone/policies/p"
 NODES: dict[str, dict[str, Any]] = {
     "plain-1": {},
     "plain-2": {},
-    "laid": {},
+    "plain-3": {},
     "tagged": {"spec": {"tags": ["lab"]}},
-    "own": {
-        "desired_state": {
-            "components": app("0.9", {"a": 9}),
-        }
-    },
+    "own": {"desired_state": {"components": app("0.9", {"a": 9})}},
     "naming": {"desired_state": {"policy": "q"}},
 }
 
@@ -74,20 +67,13 @@ async def preview(served: Controller, name: str = NAME, by: Any = ALICE, **field
 
 async def test_a_preview_names_what_the_write_then_changes(served: Controller) -> None:
     def desired(node: str) -> Any:
-        state = effective_state(served.replica.state, "zone", f"nodes/{node}").desired
-        state.config_hash = ""
-        return state
+        return effective_state(served.replica.state, "zone", f"nodes/{node}").desired
 
     chance, specs = random.Random(1), dict[str, Any]({NAME: {"components": app("1")}})
     await create(served, NAME, **specs[NAME])
-    target = {
-        "components": app("2.0", {"b": 7}),
-    }
-    await start(served, target=target, node_filter="id = laid")
-    await until(lambda: version_of(served, "laid") == "2.0")
     names = [NAME, "domains/zone/policies/q", "domains/region/policies/p"]
-    for step in range(40):
-        name = chance.choice(names) if step else NAME
+    for _ in range(40):
+        name = chance.choice(names)
         spec: Any = {
             "components": app(
                 chance.choice(["", "1", "3"]),
@@ -98,12 +84,9 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
             "enforced": chance.random() < 0.25,
             "tags": chance.choice([[], [], ["lab"]]),
         }
-        if not step:  # The same version, set on purpose, beats the rollout.
-            spec = specs[name]
-        elif name in specs and chance.random() < 0.3:
+        if name in specs and chance.random() < 0.3:
             spec = None
-        renewed = [] if step % 2 else ["target_version"]
-        shown = await preview(served, name, ADMIN, spec=spec, renewed_fields=renewed)
+        shown = await preview(served, name, ADMIN, spec=spec)
         before = {node: desired(node) for node in NODES}
         if spec is None:
             await served.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name), **ADMIN)
@@ -112,7 +95,6 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
             update = policy_pb2.UpdatePolicyRequest(
                 policy={"name": name, "spec": spec},
                 update_mask={"paths": ["spec"]},
-                renewed_fields=renewed,
             )
             await served.stub.UpdatePolicy(update, **ADMIN)
         else:
@@ -125,22 +107,16 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
             if not each.overruled_by
         }
         assert shown.changed_node_count == len({each[0] for each in changed})
-        assert step or changed == {("laid", ".target_version", "2.0", "1")}
 
 
 async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
     stronger = "domains/region/policies/strict"
     await create(served, stronger, enforced=True, tags=["lab"], components=app("5"))
-    shown = await preview(
-        served,
-        spec={
-            "components": app("1", {"a": 1, "b": 1}),
-        },
-    )
+    shown = await preview(served, spec={"components": app("1", {"a": 1, "b": 1})})
     assert {(e.field, e.overruled_by, *e.nodes) for e in shown.effects if e.overruled_by} == {
-        ("target_version", stronger, "tagged"),
-        ("target_version", "node", "own"),
-        ("configuration.a", "node", "own"),
+        ("components.app.target_version", stronger, "tagged"),
+        ("components.app.target_version", "node", "own"),
+        ("components.app.configuration.a", "node", "own"),
     }
 
 

@@ -77,7 +77,9 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
 
 async def test_only_a_change_with_templates_gets_labels(zone: CutOffZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon"})):
-        apply = action_pb2.ResolvedConfig(document=document)
+        apply = action_pb2.ResolvedConfig(
+            components={"app": action_pb2.ResolvedComponent(document=document)}
+        )
         add_labels(zone.here.replica.state, ZONE, NODE, apply)
         assert dict(apply.labels.values) == labels
 

@@ -1,0 +1,171 @@
+"""A plan shows the waves of a policy edit, what would stop its rollout, and what may go wrong on the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.features.policies import effects
+from federation.events.aspects import ACTUAL_STATE
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+from tests.components import APP, app, running_app
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
+
+V2 = app("2.0")
+DOWNGRADE = "app will be downgraded from 3.0 to 2.0"
+
+
+@pytest.fixture
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    """A controller whose policy `p` declares version 1.0. Only version 2.0 has an artifact."""
+    async with root_served(tmp_path) as served:
+        request = policy_pb2.CreatePolicyRequest(
+            domain=ROOT, policy_id="p", spec={"components": app("1.0")}
+        )
+        await served.stub.CreatePolicy(request)
+        await publish(served, "2.0")
+        yield served
+
+
+async def publish(controller: Controller, version: str, no_way_back: str = "") -> None:
+    spec = artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_PACKAGE",
+        component=APP,
+        version=version,
+        digest=sha256_digest(version.encode()),
+        no_way_back=no_way_back,
+    )
+    await controller.stub.CreateArtifact(
+        artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"app-{version[0]}", spec=spec)
+    )
+
+
+async def add(controller: Controller, node: str, version: str = "1.0", **fields: Any) -> None:
+    """Adds a node that runs `app`, and a `modem` that no policy declares."""
+    state = node_pb2.ActualState(components=running_app(version, **fields))
+    state.components.add(name="modem", version="1.1", config_hash="a" * 64)
+    await add_nodes(controller, node)
+    await submit(
+        controller,
+        lambda proposal: proposal.write(
+            ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}"
+        ),
+    )
+
+
+async def preview(controller: Controller, components: Any = V2, **strategy: Any) -> Any:
+    spec = {"components": components, "strategy": strategy}
+    return await controller.stub.PreviewPolicy(
+        policy_pb2.PreviewPolicyRequest(name=f"domains/{ROOT}/policies/p", spec=spec)
+    )
+
+
+async def warnings(controller: Controller, components: Any = V2) -> set[str]:
+    return set((await preview(controller, components)).warnings)
+
+
+def waves_in(reply: Any) -> list[tuple[int, int]]:
+    return [(wave.ready, wave.deferred) for wave in reply.plan.waves]
+
+
+async def test_waves_count_only_the_nodes_that_would_change(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2", "n3", "n4")
+    await add_nodes(controller, "away", is_live=False)
+    await add(controller, "ahead", "2.0")
+    reply = await preview(
+        controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10}
+    )
+    assert (waves_in(reply), reply.obstacles) == ([(1, 0), (3, 1)], [])
+    assert [(each.name, each.ready, each.deferred) for each in reply.plan.domains] == [(ROOT, 4, 1)]
+    assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
+
+
+async def test_the_first_wave_always_has_an_available_node(controller: Controller) -> None:
+    await add_nodes(controller, "away", is_live=False)
+    waves = [{"node_filter": "id = away"}]
+    (obstacle,) = (await preview(controller, waves=waves)).obstacles
+    assert "wait for a canary" in obstacle
+    await add_nodes(controller, "n1", "n2")
+    assert waves_in(await preview(controller, waves=waves)) == [(1, 1), (1, 0)]
+
+
+@pytest.mark.parametrize(
+    ("threshold", "shortfall"),
+    [({"min_succeeded": 3}, "2 of 3 nodes"), ({"min_domains": 2}, "1 of 2 domains")],
+)
+async def test_an_unreachable_threshold_is_an_obstacle(
+    controller: Controller, threshold: dict[str, int], shortfall: str
+) -> None:
+    await add_nodes(controller, "n1", "n2")
+    (obstacle,) = (await preview(controller, waves=[{"percent": 100, **threshold}])).obstacles
+    assert shortfall in obstacle
+
+
+async def test_a_mistyped_version_or_component_is_reported(controller: Controller) -> None:
+    await add(controller, "n1")
+    assert not await warnings(controller)
+    (warning,) = await warnings(controller, app("2.0.1"))
+    assert "app 2.0.1 has no artifact" in warning
+    assert warning.endswith("artifacts exist for 2.0")
+    assert await warnings(controller, {"radio": {"target_version": "1"}}) == {
+        "node n1: radio is not installed, and no updater is declared for it"
+    }
+
+
+async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Controller) -> None:
+    await add(controller, "ahead", "3.0")
+    await add(controller, "pinned", verification={"pinned": True})
+    assert await warnings(controller) == {
+        f"node ahead: {DOWNGRADE}",
+        "node pinned: no rollback to app 1.0: it has no artifact, and the node has pinned signers",
+    }
+    undeclared = (
+        "2 nodes, such as ahead: no rollback to modem 1.1: no policy or override declares it"
+    )
+    assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
+
+
+async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
+    controller: Controller,
+) -> None:
+    _, info, _ = await refusal(publish(controller, "3.0", " "))
+    assert info.metadata["field"] == "spec.no_way_back"
+    await publish(controller, "3.0", "it migrates")
+    await add(controller, "n1")
+    await add(controller, "migrated", "3.0")
+    assert await warnings(controller, app("3.0")) == {
+        "node n1: no rollback from app 3.0: it migrates"
+    }
+    reply = await preview(controller)
+    (warning,) = reply.warnings
+    assert warning.startswith("node migrated: app will not be updated")
+    assert waves_in(reply) == [(1, 0)]
+
+
+async def test_lost_values_are_named_by_their_keys(controller: Controller) -> None:
+    await add(controller, "n1", configuration={"tls": {"key": "secret", "port": 1}})
+    assert await warnings(controller, app("1.0", {"tls": {"port": 2}})) == {
+        "node n1: values of app will be removed: tls.key"
+    }
+    assert await warnings(controller, {"modem": {"configuration": {"apn": "x"}}}) == {
+        "node n1: the undeclared configuration of modem will be replaced as a whole"
+    }
+
+
+async def test_one_node_stands_for_all_equal_ones(
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(effects, "MAX_SAMPLES", 2)
+    await add_nodes(controller, "n1", "n2", "n3")
+    for node in ("y", "z"):
+        await add(controller, node, "3.0")
+    reply = await preview(controller)
+    assert (waves_in(reply), reply.warnings) == ([(5, 0)], [f"2 nodes, such as y: {DOWNGRADE}"])
