@@ -140,7 +140,7 @@ def edit_components(
 
 def reported_components(session: Session, **selection: Any) -> set[str]:
     """Returns the components that nodes report. `selection` holds fields of `CountNodesRequest`. Raises `Refused`."""
-    reply = session.connection.call(node_pb2.CountNodesRequest(group_by="installed", **selection))
+    reply = session.connection.call(node_pb2.CountNodesRequest(group_by="components", **selection))
     return {group.value for group in reply.groups if group.value}
 
 

@@ -78,7 +78,8 @@ async def test_a_marked_value_in_a_document_is_encrypted(
     [declared] = known.requests(node_pb2.UpdateNodeRequest)
     [issued] = known.requests(command_pb2.IssueCommandRequest)
     for sent in (
-        declared.node.desired_state.components["app"].configuration, issued.action.apply_config.components["app"].document
+        declared.node.desired_state.components["app"].configuration,
+        issued.action.apply_config.components["app"].document
     ):  # fmt: skip
         assert "0123" not in str(sent)
         assert in_clear(sent) == {"users": [{"name": "a", "key": "0123"}]}
