@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from controller.fleet.supply.config_files import FILES_FIELD
 from controller.fleet.twin.compliance import is_policy, sources_of
-from controller.fleet.twin.configuration_drift import FieldDifference
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, POLICY_FIELD
+from controller.fleet.twin.drift_waivers import (
+    CONFIGURATION_FIELD,
+    POLICY_FIELD,
+    UPDATER_FIELD,
+    VERSION_FIELD,
+)
 from souverix.v1 import node_pb2
 
 
@@ -27,23 +32,19 @@ class PendingUpdates(NamedTuple):
 
 def pending_updates(drift: NodeDrift) -> PendingUpdates:
     """Returns what is declared for a node, and differs from its last report or is missing there."""
-    effective = drift.effective
-    lacking = {
-        CONFIGURATION_FIELD if isinstance(each.detail, FieldDifference) else each.field
-        for each in drift.objects
-    }.union(drift.unknown)
+    lacking = {each.field for each in drift.objects}.union(drift.unknown)
     if not lacking:
         return PendingUpdates()
-    fields = [field for field in effective.steps if str(field) in lacking]
-    versions = {field.component for field in fields if field.name != CONFIGURATION_FIELD}
-    configurations = {field.component for field in fields if field.name == CONFIGURATION_FIELD}
-    for name, component in drift.files.items():
-        if name in lacking:
-            configurations.add(component if component in effective.desired.components else "")
+    effective = drift.node.desired
+    fields = {each.governed for each in drift.objects}
+    fields.update(field for field in effective.contributions if str(field) in lacking)
+    versions = {component for name, component in fields if name in (VERSION_FIELD, UPDATER_FIELD)}
+    configurations = {c for name, c in fields if name in (CONFIGURATION_FIELD, FILES_FIELD)}
+    declared = fields & effective.contributions.keys()
     # A node names no policy before its first one, and after a rollback. Then the policy waits if its content does.
     lacks_policy = POLICY_FIELD in lacking or (
         not drift.policy.actual_policy
-        and any(is_policy(source) for field in fields for source in sources_of(effective, field))
+        and any(is_policy(source) for field in declared for source in sources_of(effective, field))
     )
     policies = int(lacks_policy and bool(drift.policy.policy))
     return PendingUpdates(len(versions), len(configurations), policies)

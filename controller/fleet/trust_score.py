@@ -235,7 +235,7 @@ def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
     doubts |= present.of_issuer(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
         doubts |= present.of_key_files(node.domain)
-    doubts |= present.of_software(node.domain, installed_on(node.spec, node.actual_state))
+    doubts |= present.of_software(node.domain, installed_on(node.actual_state))
     key = Key(node.domain, node.name, ACTUAL_STATE)
     report_ms = effective_ms(facts, key, report) if (report := facts.winner(key)) else 0
     known_until_ms = reported_until_ms(node, report_ms, freshness)

@@ -16,6 +16,10 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_
 
 import numpy as np
 
+from controller.fleet.twin.component_views import (
+    VIEW,
+    value_for,
+)
 from souverix.v1 import node_pb2
 
 #: Marks an unknown time.
@@ -79,6 +83,10 @@ class Field:
     unset_as: int | None = None
     #: For a column of tuples: the index within the tuple. For a set of words: within each member.
     part: int | None = None
+    #: True: the value is a `ByComponent`, and a query may append a component name, as in "version.sip".
+    per_component: bool = False
+    #: The component that a query has named.
+    component: str = VIEW
     #: Both are set from the declaration of the column.
     column: str = ""
     empty: Any = 0
@@ -90,6 +98,11 @@ class Field:
 
     def value_in(self, stored: Any) -> Any:
         """Returns its part of a value of the column."""
+        if self.per_component:
+            values = stored if self.part is None else stored[self.part]
+            if self.compared_as is FieldType.TAGS:
+                return tuple(name for name, _ in values if name != VIEW)
+            return value_for(values, self.component)
         if self.part is None:
             return stored
         if self.compared_as is FieldType.TAGS:

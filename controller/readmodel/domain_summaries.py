@@ -15,13 +15,16 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.facts import set_span, set_time
+from controller.fleet.twin.component_views import (
+    value_for,
+)
+from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import live_subtree
 from controller.fleet.twin.effective import PolicyAt, effective_state_of_all
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.node_summary import NO_RELEASE, Release
 from controller.readmodel.subset import Subset
 from controller.readmodel.totals import UPDATES, Sums
 from federation.state.state import State
@@ -142,10 +145,12 @@ class ScopeSums:
         return self._unreachable_sums.nodes - self._unreachable_sums.by("mode")[0]
 
     @property
-    def releases(self) -> Counter[Release]:
-        """Number of nodes by reported release, without nodes that report none."""
-        counts: Counter[Release] = self.sums.distributions["release"].copy()
-        del counts[NO_RELEASE]
+    def releases(self) -> Counter[tuple[str, str, str]]:
+        """Number of nodes by the reported fields of `ReleaseState`, without nodes that report none of them."""
+        counts: Counter[tuple[str, str, str]] = Counter()
+        for (versions, hashes, policy), count in self.sums.distributions["release"].items():
+            counts[value_for(versions), value_for(hashes), policy] += count
+        del counts["", "", ""]
         return counts
 
     def drift(self) -> drift_pb2.DriftSums:
@@ -267,11 +272,12 @@ def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAt]) -> drift_pb2.C
     cluster = drift_pb2.ClusterState()
     desired = effective_state_of_all(policies).desired
     labels = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
-    release = drift_pb2.ReleaseState(
-        version=desired.target_version,
-        config_hash=desired.config_hash,
-        policy_version=labels[-1] if labels else "",
-    )
+    release = drift_pb2.ReleaseState(policy_version=labels[-1] if labels else "")
+    if len(desired.components) == 1:
+        (spec,) = desired.components.values()
+        release.version = spec.target_version
+        if spec.HasField("configuration"):
+            release.config_hash = configuration_hash(spec.configuration)
     if release.ListFields():
         cluster.desired.CopyFrom(release)
     releases = scope.releases
@@ -305,8 +311,11 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
             if count:
                 counts.add(node_count=count, **{name: value})
     versions: Counter[str] = Counter()
-    for (version, _, _), count in sums.distributions["release"].items():
-        versions[version] += count
+    for (reported, _, _), count in sums.distributions["release"].items():
+        versions[value_for(reported)] += count
+    targets: Counter[str] = Counter()
+    for declared, count in sums.distributions["target_versions"].items():
+        targets[value_for(declared)] += count
     kinds: Counter[str] = Counter()
     for names, count in sums.distributions["drift_kinds"].items():
         kinds.update(dict.fromkeys(names, count))
@@ -314,7 +323,7 @@ def _summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
         (summary.drift_kinds, kinds),
         (summary.lifecycle_states, sums.distributions["lifecycle_state"]),
         (summary.versions, versions),
-        (summary.target_versions, sums.distributions["effective_version"]),
+        (summary.target_versions, targets),
         (summary.policies, sums.distributions["governing_policy"]),
     ):
         _fill_distribution(distribution, values)

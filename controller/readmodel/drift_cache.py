@@ -7,51 +7,49 @@ itself is made in `controller/fleet/twin/drift.py`.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from controller.fleet.assignment import record
+from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.rules import id_of
 from controller.fleet.drift_onset import onset_of
-from controller.fleet.facts import Bodies, Facts
-from controller.fleet.layers.attempts import layers_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.supply.config_files import difference_of, labels_of
+from controller.fleet.facts import Bodies
+from controller.fleet.revisions.history import PolicyHistory, histories_along
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.config_files import difference_of
 from controller.fleet.supply.installed import installed_in
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
+from controller.fleet.twin.component_views import (
+    ByComponent,
+)
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
-    CONFIGURATION_FIELD,
     MEASURED_FIELD,
     POLICY_FIELD,
-    VERSION_FIELD,
 )
-from controller.fleet.twin.effective import policies_of
-from controller.fleet.twin.software_drift import DIGEST_FIELD
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
     ACTUAL_STATE,
     ARTIFACT,
     ARTIFACT_VERDICT,
     DESIRED_STATE,
-    DESIRED_STATE_RANKS,
     DRIFT_WAIVER,
     EXISTENCE,
-    NODE_ATTEMPTS,
     NODE_SPEC,
+    PLACEMENT,
     POLICY,
-    POLICY_RANKS,
     RELEASE_CLAIM,
 )
 from federation.events.identifiers import Aspect, Key
 from federation.state.state import State
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, node_pb2
 
 #: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`.
-#: `COMPONENTS_FIELD` is for all fields of other components.
-UNKNOWN_FIELDS = (
-    VERSION_FIELD, CONFIGURATION_FIELD, POLICY_FIELD, MEASURED_FIELD, COMPONENTS_FIELD, DIGEST_FIELD,
-)  # fmt: skip
+#: `COMPONENTS_FIELD` stands for all component fields.
+UNKNOWN_FIELDS = (COMPONENTS_FIELD, POLICY_FIELD, MEASURED_FIELD)
 
 #: What decides which content a version has, by collection.
 _RELEASE_ASPECTS: dict[str, tuple[Aspect, ...]] = {
@@ -73,8 +71,11 @@ UNSHARED = b""
 class Comparison(NamedTuple):
     """The result of a comparison, valid for all nodes with the same inputs."""
 
-    #: The target version after applying all policies from the root down to the node's domain.
-    effective_version: str = ""
+    target_versions: ByComponent = ()
+    #: From `AssignedNode.standings`.
+    standings: bytes = b""
+    #: The guard withholds a component.
+    is_guarded: bool = False
     #: The constraints in force, serialized.
     constraints: bytes = b""
     governing_policy: str = ""
@@ -82,6 +83,7 @@ class Comparison(NamedTuple):
     drift_score: float = 0.0
     drift_severity: int = 0
     drift_objects: int = 0
+    drift_unassigned: int = 0
     drift_waived: int = 0
     drift_kinds: tuple[str, ...] = ()
     #: One bit for each of `UNKNOWN_FIELDS`.
@@ -125,57 +127,62 @@ class Basis(NamedTuple):
     inputs: bytes = UNSHARED
 
 
-def inputs_of(bodies: Bodies) -> bytes:
+def inputs_of(bodies: Bodies, node: AssignedNode) -> bytes:
     """Returns the digest of the node's facts that its drift is computed from. Tags are not included, because only those
     that policies name have an effect.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
         return UNSHARED
     desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
+    spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
-    if (record := bodies.get(NODE_ATTEMPTS)) is not None:
-        for attempt in layers_of(record.attempts):
-            layer = attempt.layer.SerializeToString(deterministic=True)
-            parts += [b"\1", attempt.rollout.encode(), attempt.target.encode(), layer]
-            parts.append(bytes([attempt.has_succeeded]))  # It ends a purge.
-        if (ranks := bodies.get(DESIRED_STATE_RANKS)) is not None:
-            parts.append(ranks.SerializeToString())
+    parts += [spec.component_type.encode(), *_assignment_inputs(node)]
     if actual is not None:
-        reported = (
-            actual.reported_version,
-            actual.config_hash,
-            actual.policy,
-            actual.policy_version,
-            main_component(bodies.get(NODE_SPEC), actual),
-        )
-        parts += [b"\0", *map(str.encode, reported)]
-        parts.append(actual.configuration.SerializeToString(deterministic=True))
-        parts.append(
-            actual.applications.SerializeToString() if actual.HasField("applications") else b"\0"
-        )
-        if actual.components:
-            for each in actual.components:
-                parts += map(str.encode, (*installed_in(each), each.config_hash))
-                if each.HasField("files"):
-                    impact, _ = difference_of(each.files, labels_of(bodies.get(NODE_SPEC)))
-                    parts += [b"\2", impact.encode(), actual.main_component.encode()]
-                if each.is_application:
-                    parts += [b"\1", each.updater.encode()]
+        parts += _report_inputs(actual, spec)
     return _digest(parts)
 
 
-def comparison_of(facts: Facts, subject: str, drift: NodeDrift) -> Comparison:
+def _assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
+    placement = PLACEMENT.read(node.facts, node.domain, node.subject)
+    # A pinned revision may have left the history. Its tags are then not among those of the cache key.
+    is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
+    yield bytes([record.is_in_transit(node.record, placement), *is_selected])
+    yield record.inputs_of(node.record)
+
+
+def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
+    flags = (actual.stores_documents, actual.HasField("applications"))
+    yield repr((actual.policy, actual.policy_version, flags)).encode()
+    yield actual.applications.SerializeToString()
+    for each in actual.components:
+        values = (
+            *installed_in(each),
+            *(each.config_hash, each.HasField("configuration")),
+            *(each.updater, each.is_application, each.is_unmanaged),
+            *(each.version_was_declared, each.configuration_was_declared),
+            difference_of(each.files, spec.labels)[0] if each.HasField("files") else None,
+            # The guard orders versions such as Git hashes by the node's updates.
+            sorted({(update.previous_version, update.version) for update in each.updates}),
+        )
+        yield repr(values).encode()
+        yield each.configuration.SerializeToString(deterministic=True)
+
+
+def comparison_of(drift: NodeDrift) -> Comparison:
     """Returns the part of a node's drift that is kept."""
-    onset = onset_of(facts, subject, drift)
+    onset = onset_of(drift)
     unknown = {name.partition(".")[0] for name in drift.unknown}
     return Comparison(
-        drift.target_version,
-        drift.constraints,
+        drift.target_versions,
+        drift.node.standings(),
+        bool(drift.guarded),
+        drift.node.desired.desired.constraints.SerializeToString(deterministic=True),
         drift.policy.policy,
         drift.state,
         drift.score,
         drift.severity,
         len(drift.objects),
+        len(drift.objects) - len(drift.assigned_objects),
         len(drift.waived),
         tuple(sorted({each.kind for each in drift.objects})),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
@@ -221,8 +228,6 @@ class DomainInputsCache:
     def __init__(self, state: State) -> None:
         self._state = state
         self._by_domain: dict[str, DomainInputs] = {}
-        #: By domain: the digest of its own policies, and the tags they name.
-        self._policies: dict[str, tuple[bytes, frozenset[str]]] = {}
         #: By digest of all policies down to a domain: the tags they name.
         self._tags: dict[bytes, frozenset[str]] = {b"": frozenset()}
         #: By domain: the digest of its own artifacts.
@@ -232,7 +237,6 @@ class DomainInputsCache:
     def forget(self) -> None:
         """Clears the cache, because a policy, an artifact, a timestamp cap or the tree has changed."""
         self._by_domain.clear()
-        self._policies.clear()
         self._releases.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
@@ -242,13 +246,15 @@ class DomainInputsCache:
         domain_inputs = self._by_domain.get(domain)
         if domain_inputs is None:
             path = self._state.authority.path_of(domain) or (domain,)
-            levels = [level for level in map(self._policies_in, path) if level[0]]
-            parts = [digest for digest, _ in levels]
+            histories = histories_along(self._state, domain)
+            parts = [self._policy_inputs(history) for history in histories]
             if releases := [*filter(None, map(self._releases_in, path))]:
                 # Of several artifacts of one version, a verified one is its release.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
             policies = _digest(parts) if parts else b""
-            self._tags[policies] = frozenset().union(*(tags for _, tags in levels))
+            self._tags[policies] = frozenset(
+                tag for history in histories for each in history.revisions for tag in each.spec.tags
+            )
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
             has_supply_policy = (
@@ -269,21 +275,17 @@ class DomainInputsCache:
         relevant_tags = tuple(tag for tag in tags if tag in policy_tags) if policy_tags else ()
         return DriftCacheKey(domain_inputs.policies, inputs, relevant_tags)
 
-    def _policies_in(self, domain: str) -> tuple[bytes, frozenset[str]]:
-        entry = self._policies.get(domain)
-        if entry is None:
-            parts, tags = [domain.encode()], set[str]()
-            # In order of precedence. A timestamp cap can change this order, and when a policy took effect.
-            for subject, write, spec in policies_of(self._state, domain):
-                stamp = self._state.effective_stamp(Key(domain, subject, POLICY), write)
-                parts += [write.raw, str(stamp).encode()]
-                parts += sorted(
-                    w.raw for w in self._state.siblings(Key(domain, subject, POLICY_RANKS))
-                )
-                tags.update(spec.tags)
-            digest = _digest(parts) if len(parts) > 1 else b""
-            entry = self._policies[domain] = (digest, frozenset(tags))
-        return entry
+    def _policy_inputs(self, history: PolicyHistory) -> bytes:
+        """Identifies a policy as one domain sees it. Approvals and aborts can differ between domains."""
+        key = Key(history.owner, history.subject, POLICY)
+        write = self._state.winner(key)
+        values = (
+            history.name,
+            write and (write.dot, self._state.effective_stamp(key, write)),
+            *map(id_of, (history.current, history.stable, history.baseline)),
+            [(each.id, each.is_aborted, each.time_ms) for each in history.revisions],
+        )
+        return repr(values).encode()
 
     def _releases_in(self, domain: str) -> bytes:
         if domain not in self._releases:

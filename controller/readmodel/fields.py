@@ -1,10 +1,12 @@
 """The fields that nodes can be filtered and ordered by. `NodeSummary` declares most of them.
 
-A field is named by its path in `souverix.v1.Node`, or by a short name.
+A field is named by its path in `souverix.v1.Node`, or by a short name. The short name of a per-component field can be
+followed by a component name, as in "version.sip".
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from controller.fleet.trust_score import NO_SCORE
@@ -60,6 +62,9 @@ def field_of(path: tuple[str, ...]) -> tuple[Field, str] | None:
     declared_field = BY_NAME.get(name)
     if declared_field is not None:
         return declared_field, ""
+    first = BY_NAME.get(path[0])
+    if first is not None and first.per_component and first.type is not FieldType.TAGS:
+        return replace(first, component=".".join(path[1:])), ""
     for size in (1, 2):
         declared_field = BY_NAME.get(".".join(path[:size]))
         if (

@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
+from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import Change
@@ -42,6 +43,7 @@ from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import (
     ADMISSION,
     AUTHORITY,
+    DOMAIN_SPEC,
     EXISTENCE,
     LINK_STATE,
     RETIREMENT,
@@ -89,6 +91,9 @@ RowListener = Callable[[npt.NDArray[np.int64], Change], None]
 
 #: Aspects whose commits do not have a node read again.
 _NOT_READ = frozenset({*HISTORY_ASPECTS, *CHANGE_OF})
+
+#: Aspects that can change which revision of a policy is current or stable in a domain.
+_POLICY_INPUTS = REVISION_ASPECTS | {DOMAIN_SPEC}
 
 
 class ViewFreshness(NamedTuple):
@@ -464,7 +469,7 @@ class LiveColumns:
                     observed[subject] |= change
         for key in applied.except_nodes():
             subject = key.subject
-            if subject.startswith("policies/"):
+            if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
             elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):

@@ -21,7 +21,9 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import numpy as np
 
+from controller.fleet.assignment.record import assignment_of, outline_of
 from controller.fleet.attestation.record import state_in
+from controller.fleet.drift_onset import step_times_ms
 from controller.fleet.facts import (
     Bodies,
     Facts,
@@ -33,16 +35,18 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
-from controller.fleet.layers.attempts import attempts_in, layers_of
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, shown_lifecycle
-from controller.fleet.rollout.history import outline_of
-from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
+from controller.fleet.twin.component_views import (
+    ByComponent,
+    by_component,
+    target_versions,
+    viewed_component,
+)
 from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import named_policy
 from controller.fleet.twin.measurements import (
     clear_measurements,
     digest_of_report,
@@ -71,16 +75,14 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
     DESIRED_STATE,
-    DESIRED_STATE_RANKS,
     DRIFT_WAIVER,
     DROPPED_REPORTS,
     EXISTENCE,
     INVENTORY,
     LIFECYCLE,
     LINK_STATE,
-    NODE_ATTEMPTS,
+    NODE_ASSIGNMENT,
     NODE_SPEC,
-    PLACEMENT,
     RETURN_INCIDENT,
 )
 from federation.events.codec import Write
@@ -89,15 +91,13 @@ from federation.state.scan import Scan
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 10
+SUMMARY_VERSION = 11
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
 
-#: What a node runs: version, hash of the configuration, version of the policy.
-Release = tuple[str, str, str]
-
-NO_RELEASE: Release = ("", "", "")
+#: What a node runs: the versions and configuration hashes of its components, and the version of its policy.
+Release = tuple[ByComponent, ByComponent, str]
 
 #: Names and values, sorted.
 Labels = tuple[tuple[str, str], ...]
@@ -132,25 +132,46 @@ class NodeSummary(NamedTuple):
     health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
     release: Annotated[
         Release,
-        Field("actual_state.reported_version", "version", compared_as=_VERSION, part=0),
-        Field("actual_state.config_hash", "config_hash", part=1),
+        Field(
+            "actual_state.components.name",
+            "components",
+            compared_as=FieldType.TAGS,
+            part=0,
+            per_component=True,
+        ),
+        Field(
+            "actual_state.reported_version",
+            "version",
+            compared_as=_VERSION,
+            part=0,
+            per_component=True,
+        ),
+        Field("actual_state.components.config_hash", "config_hash", part=1, per_component=True),
         Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
-    ] = NO_RELEASE
-    #: Declared for this node itself, not by a policy.
-    declared: Annotated[
-        tuple[str, str],
-        Field("desired_state.policy", "declared_policy", part=0),
-        Field("desired_state.target_version", "declared_version", compared_as=_VERSION, part=1),
-    ] = ("", "")
+    ] = ((), (), "")
+    #: These two are from the node's override.
+    named_policy: Annotated[str, Field("desired_state.policy", "declared_policy", copied=True)] = ""
+    declared_versions: Annotated[
+        ByComponent,
+        Field(
+            "desired_state.components.target_version",
+            "declared_version",
+            compared_as=_VERSION,
+            per_component=True,
+        ),
+    ] = ()
     #: From here to `policy_updates`: the fields of `Comparison`.
-    effective_version: Annotated[
-        str,
+    target_versions: Annotated[
+        ByComponent,
         Field(
             "effective_desired_state.desired_state.target_version",
             "target_version",
             compared_as=_VERSION,
+            per_component=True,
         ),
-    ] = ""
+    ] = ()
+    standings: bytes = b""
+    is_guarded: bool = False
     constraints: bytes = b""
     governing_policy: Annotated[
         str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
@@ -160,6 +181,7 @@ class NodeSummary(NamedTuple):
     drift_score: Annotated[float, Number(np.uint32), Field("drift.score", "score")] = 0.0
     drift_severity: Annotated[EnumNumber, Field("drift.severity", "severity")] = 0
     drift_objects: Annotated[UInt16, Field("drift.drifting_object_count", "drift_objects")] = 0
+    drift_unassigned: Annotated[UInt16, Field("drift.unassigned_object_count", "unassigned")] = 0
     drift_waived: Annotated[UInt16, Field("drift.waived_objects")] = 0
     drift_kinds: Annotated[tuple[str, ...], Field("drift_kinds", compared_as=FieldType.TAGS)] = ()
     drift_unknown: UInt8 = 0
@@ -175,7 +197,7 @@ class NodeSummary(NamedTuple):
     version_updates: Annotated[UInt8, Field(f"{BACKLOG}.version_updates", "version_updates")] = 0
     config_updates: Annotated[UInt8, Field(f"{BACKLOG}.config_updates", "config_updates")] = 0
     policy_updates: Annotated[UInt8, Field(f"{BACKLOG}.policy_updates", "policy_updates")] = 0
-    #: When the node's own desired state took effect.
+    #: When the node's override took effect or its last policy step started, whichever is later.
     desired_ms: Int64 = NEVER
     #: When the node last applied something, by its own clock.
     applied_ms: Int64 = NEVER
@@ -238,19 +260,13 @@ class NodeSummary(NamedTuple):
         ),
     ] = 255
     usual_update_s: UInt16 = DEFAULT_UPDATE_S
-    #: The component to which the node's version belongs; empty if it is not known.
-    main_component: str = ""
     #: What it reports of its components.
     installed: Annotated[
         tuple[Installed, ...],
         Field("supply_chain.components.name", "installed", compared_as=FieldType.TAGS, part=0),
     ] = ()
-    #: The id of the policy that it names, itself or by a layer.
-    named_policy: str = ""
-    #: From `outline_of`.
-    attempts: bytes = b""
-    #: It was moved, and its attempts have not arrived yet.
-    awaits_attempts: bool = False
+    #: The outline of its assignment, from `outline_of`.
+    steps: bytes = b""
 
 
 COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name != "valid_until_ms"]
@@ -283,27 +299,20 @@ def summarise(
         compared, valid_until_ms = compare(bodies)
     else:
         drift = analyzer.drift_of(node_at)
-        compared, valid_until_ms = comparison_of(facts, subject, drift), drift.valid_until_ms
+        compared, valid_until_ms = comparison_of(drift), drift.valid_until_ms
     fields = _observed(facts, domain, subject, winners)
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
-    record = attempts_in(facts, domain, subject)
-    if record.count:
-        if any(each.layer.state.policy or each.layer.clears_policy for each in record.attempts):
-            fields["named_policy"] = named_policy(facts, domain, subject)
-        fields["attempts"] = outline_of(record)
-        # A layer counts like the node's own desired state: drift from it begins no earlier.
-        laid_ms = (each.begin_time.ToMilliseconds() for each in layers_of(record.attempts))
-        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *laid_ms])
-    if node_at.home.epoch > 1:
-        fields["awaits_attempts"] = record.count < winners[PLACEMENT].body().attempt_count
+    if NODE_ASSIGNMENT in winners:
+        record = assignment_of(facts, domain, subject)
+        fields["steps"] = outline_of(record)
+        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
         conflicted=node_at.home.disputed or bool(conflicted(facts, values)),
         valid_until_ms=valid_until_ms,
-        main_component=main_component(bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)),
         **fields,
         **compared._asdict(),
         **trust_evidence(facts, domain, subject, bodies)._asdict(),
@@ -339,7 +348,7 @@ NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, INVENTORY,
-    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS, NODE_ATTEMPTS, DESIRED_STATE_RANKS,
+    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
     *TRUST_ASPECTS,
 })  # fmt: skip
 
@@ -411,9 +420,9 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     if (lifecycle := bodies.get(LIFECYCLE)) is not None:
         fields["recorded_phase"] = lifecycle.phase
         fields["phase"] = shown_lifecycle(lifecycle, actual).phase
+    component_type = spec.component_type if spec is not None else ""
     if (desired := bodies.get(DESIRED_STATE)) is not None:
-        fields["declared"] = (desired.policy, desired.target_version)
-        fields["named_policy"] = desired.policy
+        fields["declared_versions"] = target_versions(desired, component_type, actual)
     registered = (spec or NODE_SPEC.message()).hardware
     inventory = bodies.get(INVENTORY) or INVENTORY.message()
     fields["reported_serial_hash"] = hash_of(inventory.hardware.serial)
@@ -429,8 +438,8 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["labels"] = tuple(sorted(spec.labels.items()))
         fields["serial_hash"] = hash_of(spec.hardware.serial)
     if actual is not None:
-        fields["release"] = (actual.reported_version, actual.config_hash, actual.policy_version)
-        fields["installed"] = installed_on(spec, actual)
+        fields["release"] = _release(actual, component_type)
+        fields["installed"] = installed_on(actual)
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:
@@ -450,6 +459,13 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         if attested.HasField("expire_time"):
             fields["attested_until_ms"] = attested.expire_time.ToMilliseconds()
     return fields
+
+
+def _release(actual: node_pb2.ActualState, component_type: str) -> Release:
+    viewed = viewed_component(component_type, actual)
+    versions = {each.name: each.version for each in actual.components}
+    hashes = {each.name: each.config_hash for each in actual.components if each.config_hash}
+    return by_component(versions, viewed), by_component(hashes, viewed), actual.policy_version
 
 
 def _measured(facts: Facts, domain: str, subject: str, write: Write) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Brings rows up to date after measurements, link states or the progress of attempts, without reading whole nodes."""
+"""Brings rows up to date after measurements, link states or the progress of steps, without reading whole nodes."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.layers.attempts import attempts_in
-from controller.fleet.rollout.history import has_only_progressed, outline_of
+from controller.fleet.assignment.record import assignment_of, has_only_progressed, outline_of
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ATTEMPTS
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.events.identifiers import Aspect
 from federation.state.scan import Scan
 
@@ -21,7 +20,7 @@ from federation.state.scan import Scan
 CHANGE_OF: Final[Mapping[Aspect, Change]] = {
     ACTUAL_STATE: Change.MEASUREMENTS,
     LINK_STATE: Change.FACTS,
-    NODE_ATTEMPTS: Change.PROGRESS,
+    NODE_ASSIGNMENT: Change.PROGRESS,
 }
 
 _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest", "report_ms")
@@ -30,10 +29,10 @@ _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest
 def observe_rows(
     columns: NodeColumns, facts: Scan, subjects: list[str], change: Change
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), new attempts
+    """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), new steps
     (PROGRESS), or several of these. Returns these rows, and the nodes that must be read in full instead.
     """
-    has_report, has_attempts = Change.MEASUREMENTS in change, Change.PROGRESS in change
+    has_report, has_steps = Change.MEASUREMENTS in change, Change.PROGRESS in change
     fields_of = measured_fields if change is Change.MEASUREMENTS else observed_fields
     domains = columns.values["domain"].values
     codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
@@ -46,7 +45,7 @@ def observe_rows(
             continue
         try:
             domain = domains[codes[row]]
-            progress = _progress(columns, row, facts, domain, subject) if has_attempts else {}
+            progress = _progress(columns, row, facts, domain, subject) if has_steps else {}
             fields = None if progress is None else fields_of(facts, domain, subject)
             if fields and progress:
                 fields |= progress
@@ -72,7 +71,7 @@ def observe_rows(
 def _progress(
     columns: NodeColumns, row: int, facts: Scan, domain: str, subject: str
 ) -> dict[str, Any] | None:
-    """Returns the field of a node's attempts, or None if its layers may have changed."""
-    before = columns.values["attempts"].values[columns.column("attempts").item(row)]
-    after = outline_of(attempts_in(facts, domain, subject))
-    return {"attempts": after} if has_only_progressed(before, after) else None
+    """Returns the field of a node's steps, or None if its pins may have changed."""
+    before = columns.values["steps"].values[columns.column("steps").item(row)]
+    after = outline_of(assignment_of(facts, domain, subject))
+    return {"steps": after} if has_only_progressed(before, after) else None

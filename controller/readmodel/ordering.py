@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED
-from controller.readmodel.fields import BY_NAME, FIELD_NAMES
+from controller.readmodel.fields import FIELD_NAMES, field_of
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from souverix.versions import prerelease_key, read_version
@@ -58,7 +58,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
                 f'order_by: expected a field, or a field and "desc", not {part.strip()[:80]!r}',
                 field="order_by",
             )
-        field = BY_NAME.get(words[0])
+        field, _ = field_of(tuple(words[0].split("."))) or (None, "")
         if field is None or field.type in _UNORDERED:
             raise InvalidWrite(
                 f"order_by: {words[0][:80]!r} is not a sortable field; the fields are {FIELD_NAMES} without tags, "
@@ -132,7 +132,7 @@ def _is_value(field: Field, value: Any) -> bool:
 
 def _value(snapshot: Snapshot, field: Field, code: int) -> Any:
     value = snapshot.columns.values[field.column].values[code]
-    return value if field.part is None else value[field.part]
+    return field.value_in(value)
 
 
 def _by_id(
@@ -169,7 +169,7 @@ def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
     """Returns the rank of each code among the distinct values, and the sorted keys of the values."""
     values = snapshot.columns.values[field.column].values
-    keys = [_value_key(field, v if field.part is None else v[field.part]) for v in values]
+    keys = [_value_key(field, field.value_in(v)) for v in values]
     ordered = sorted(set(keys))
     rank = {key: number for number, key in enumerate(ordered)}
     # Ranks are doubled, so that a missing value can have a rank between two others.

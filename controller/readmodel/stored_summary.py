@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter
 
 from controller.fleet.supply.installed import Installed
@@ -11,11 +12,15 @@ from controller.readmodel.node_summary import SUMMARY_VERSION, NodeSummary
 from souverix.internal.v1 import snapshot_pb2
 
 #: Tuples of texts, stored as repeated fields.
-_TUPLES = ("tags", "declared", "hardware", "applying_policies", "drift_kinds")
+_TUPLES = ("tags", "hardware", "applying_policies", "drift_kinds")
 _tuples_of = attrgetter(*_TUPLES)
 
+#: Tuples of pairs, stored as flat repeated fields.
+_PAIRS = ("labels", "declared_versions", "target_versions")
+_pairs_of = attrgetter(*_PAIRS)
+
 #: Fields whose stored form differs. `pack` and `unpack` convert them.
-_CONVERTED = ("domain", *_TUPLES, "labels", "release", "installed")
+_CONVERTED = ("domain", *_TUPLES, *_PAIRS, "release", "installed")
 
 _PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
 _plain_of = attrgetter(*_PLAIN)
@@ -46,13 +51,13 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
         if fields[name] == default:
             del fields[name]
     fields.update(zip(_TUPLES, _tuples_of(summary), strict=True))
-    version, config_hash, policy_version = summary.release
+    fields.update(zip(_PAIRS, map(_flat, _pairs_of(summary)), strict=True))
+    versions, config_hashes, policy_version = summary.release
     return snapshot_pb2.StoredSummary(
-        labels=[text for label in summary.labels for text in label],
-        reported_version=version,
-        config_hash=config_hash,
+        reported_versions=_flat(versions),
+        config_hashes=_flat(config_hashes),
         policy_version=policy_version,
-        installed=[text for each in summary.installed for text in each],
+        installed=_flat(summary.installed),
         inputs=basis.inputs,
         policies=basis.domain_inputs.policies,
         admissions=basis.domain_inputs.timestamp_caps,
@@ -64,13 +69,13 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
 def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
     """Returns the summary from its stored form. Raises `DecodeError`."""
     stored = snapshot_pb2.StoredSummary.FromString(data)
-    labels, installed = stored.labels, iter(stored.installed)
+    installed = iter(stored.installed)
     values = [
         *_plain_of(stored),
         domain,
         *map(tuple, _tuples_of(stored)),
-        tuple(zip(labels[::2], labels[1::2], strict=True)) if labels else (),
-        (stored.reported_version, stored.config_hash, stored.policy_version),
+        *map(_paired, _pairs_of(stored)),
+        (_paired(stored.reported_versions), _paired(stored.config_hashes), stored.policy_version),
         tuple(map(Installed, installed, installed, installed)),
     ]
     for name, default, index in _OPTIONAL:
@@ -78,3 +83,11 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
             values[index] = default
     domain_inputs = DomainInputs(stored.policies, stored.admissions, stored.gated)
     return NodeSummary._make(_in_order(values)), Basis(domain_inputs, stored.inputs)
+
+
+def _flat(tuples: Iterable[Iterable[str]]) -> list[str]:
+    return [text for each in tuples for text in each]
+
+
+def _paired(texts: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    return tuple(zip(texts[::2], texts[1::2], strict=True)) if texts else ()

@@ -21,15 +21,9 @@ from controller.readmodel.drift_cache import (
 )
 from controller.readmodel.node_summary import NodeSummary, summarise
 from federation.events.aspects import (
-    DESIRED_STATE_RANKS,
-    NODE_ATTEMPTS,
     NODE_SPEC,
 )
-from federation.events.identifiers import Key
 from federation.state.state import State
-
-#: Aspects of which not only the winning value counts.
-_LAYERED = (NODE_ATTEMPTS, DESIRED_STATE_RANKS)
 
 
 class Summariser:
@@ -48,9 +42,9 @@ class Summariser:
 
         def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
-            layered = (Key(node_at.home.domain, node_at.subject, each) for each in _LAYERED)
-            is_joined = NODE_ATTEMPTS in bodies and any(len(facts.siblings(k)) > 1 for k in layered)
-            inputs = UNSHARED if domain_inputs.has_supply_policy or is_joined else inputs_of(bodies)
+            if not domain_inputs.has_supply_policy:
+                assignments = analyzer.assignments(node_at.home.domain)
+                inputs = inputs_of(bodies, assignments.of(node_at.subject))
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
@@ -59,7 +53,7 @@ class Summariser:
             if comparison is not None:
                 return comparison, sys.maxsize
             drift = analyzer.drift_of(node_at)
-            comparison = comparison_of(facts, node_at.subject, drift)
+            comparison = comparison_of(drift)
             if drift.has_limits:
                 inputs = UNSHARED
             else:

@@ -42,7 +42,7 @@ SUMMED = (
 DISTRIBUTIONS = (
     "release",
     "lifecycle_state",
-    "effective_version",
+    "target_versions",
     "governing_policy",
     "drift_score",
     "drift_kinds",

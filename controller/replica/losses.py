@@ -40,7 +40,7 @@ async def list_losses(replica: Replica) -> list[Loss]:
 
 
 def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
-    """Yields one loss for each policy or rollout with secrets whose key this controller has lost."""
+    """Yields one loss for each policy or job with secrets whose key this controller has lost."""
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
     is_lost = cache(keys.is_lost)
@@ -54,8 +54,8 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
                 advice = "set the value again"
                 fix = f"souverixctl set policy {domain}/{resource_id} --secret FIELD=-"
             else:
-                advice = "roll the value out again, then delete this rollout"
-                fix = f"souverixctl create rollout {domain}/NAME --secret FIELD=-"
+                advice = "delete this job, and create it again with a new value"
+                fix = f"souverixctl delete job {domain}/{resource_id}"
             yield Loss(
                 kind=backup_pb2.LOSS_KIND_SECRET_KEY,
                 domain=domain,

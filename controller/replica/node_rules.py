@@ -14,7 +14,7 @@ from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
-from controller.fleet.twin.fields import check_size
+from controller.fleet.twin.fields import accept_desired_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.replica import Replica
@@ -190,7 +190,7 @@ def declare_desired(
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else current
     desired.config_hash = hashed.config_hash
-    check_size(desired, "desired_state")
+    accept_desired_state(desired)
     context.write(domain, subject, DESIRED_STATE, desired)
 
 

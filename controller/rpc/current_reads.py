@@ -23,7 +23,7 @@ from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.scope import ScopeRule, domains_of
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
-from controller.readmodel.fields import BY_NAME
+from controller.readmodel.fields import field_of
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import freshness_of
@@ -324,7 +324,8 @@ def _evaluates(method: str, request: Any) -> bool:
 
 
 def _names_evaluated_field(text: str) -> bool:
-    return any(_is_evaluated(BY_NAME[n].path) for n in _NAMES.findall(text) if n in BY_NAME)
+    fields = (field_of(tuple(name.split("."))) for name in _NAMES.findall(text))
+    return any(_is_evaluated(field.path) for field, _ in filter(None, fields))
 
 
 def _is_evaluated(path: str) -> bool:

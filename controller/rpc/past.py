@@ -15,7 +15,7 @@ import grpc
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import domains_of
-from controller.fleet.resource import POLICY
+from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -28,7 +28,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.events.aspects import AUTHORITY, PEER_LINK, POLICY_RANKS, SUPPLY_POLICY
+from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
@@ -410,8 +410,7 @@ def _node_and_policy_keys(state: State, subjects: Sequence[str], above: Iterable
 def governing_keys(state: State, domain: str) -> list[Key]:
     """Returns the keys of what a domain judges its nodes by."""
     keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
-    for policy in state.subjects_of(domain, "policies"):
-        keys += (*POLICY.keys(domain, policy), Key(domain, policy, POLICY_RANKS))
+    keys += policy_keys(state, domain)
     for collection in ("artifacts", "releases", "revocations"):
         for subject in state.subjects_of(domain, collection):
             keys += (Key(domain, subject, each) for each in state.table.peek(domain, subject))

@@ -5,19 +5,26 @@ from __future__ import annotations
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.facts import set_time
+from controller.fleet.twin.component_views import (
+    VIEW,
+    fill_target_versions,
+)
 from controller.fleet.twin.connectivity import fill_present_mode
+from controller.fleet.twin.field_masks import keep_masked
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import node_pb2
 
-#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`.
+#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`. Components have only name and version.
 BASIC_FIELDS = FieldMask(
     paths=[
         *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
         *("spec.kind", "lifecycle.phase", "drift.state", "drift.score"),
         *("actual_state.reported_version", "actual_state.runtime.health"),
+        "actual_state.components",
         "effective_desired_state.desired_state.target_version",
+        "effective_desired_state.desired_state.components",
         *(
             f"connectivity.{link}.{field}"
             for link in ("link", "last_known")
@@ -27,6 +34,13 @@ BASIC_FIELDS = FieldMask(
         *("connectivity.next_sync_time", "connectivity.return_eta"),
     ]
 )
+
+
+def keep_basic(node: node_pb2.Node) -> None:
+    """Reduces a listed node to the BASIC view."""
+    keep_masked(BASIC_FIELDS, node)
+    for each in node.actual_state.components:
+        each.CopyFrom(node_pb2.ComponentState(name=each.name, version=each.version))
 
 
 def fill_basic(
@@ -41,11 +55,14 @@ def fill_basic(
     node.lifecycle.phase = summary.phase  # type: ignore[assignment]
     drift = node.drift
     drift.state, drift.score = summary.drift_state, summary.drift_score  # type: ignore[assignment]
-    if summary.effective_version:
-        node.effective_desired_state.desired_state.target_version = summary.effective_version
+    fill_target_versions(node, summary.target_versions)
     if summary.report_ms != NEVER:
         actual = node.actual_state
-        actual.reported_version = summary.release[0]
+        for name, version in summary.release[0]:
+            if name == VIEW:
+                actual.reported_version = version
+            else:
+                actual.components.add(name=name, version=version)
         actual.runtime.health = summary.health  # type: ignore[assignment]
     if summary.mode_since_ms != NEVER:
         link = node.connectivity.link

@@ -13,10 +13,10 @@ from controller.fleet.twin.documents import Keys, is_within, leaves
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.twin.effective import (
     GOVERNED_FIELDS,
+    Contribution,
     EffectiveState,
     GovernedField,
     PolicyAt,
-    Step,
 )
 from controller.fleet.twin.sources import contributions_by_key, deciding
 
@@ -27,7 +27,7 @@ MAX_NAMED: Final = 5
 class Cause(NamedTuple):
     """What one resource does to one field."""
 
-    #: Name of the node, the policy or the rollout.
+    #: Name of the node or the policy.
     source: str
     decides: bool
     note: str
@@ -36,10 +36,12 @@ class Cause(NamedTuple):
 def sources_by_path(effective: EffectiveState) -> dict[str, str]:
     """Returns `decided_by`, and the path of each key that another resource decides than its configuration's."""
     sources = dict(effective.decided_by)
-    for field, steps in effective.steps.items():
-        for keys, step in contributions_by_key(steps).items() if len(steps) > 1 else ():
-            if step.source != steps[-1].source:
-                sources[f"{field}.{spell_path(keys)}"] = step.source
+    for field, contributions in effective.contributions.items():
+        for keys, contribution in (
+            contributions_by_key(contributions).items() if len(contributions) > 1 else ()
+        ):
+            if contribution.source != contributions[-1].source:
+                sources[f"{field}.{spell_path(keys)}"] = contribution.source
     return sources
 
 
@@ -51,12 +53,12 @@ def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
     """
     is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
     asked = read_path(path) if is_governed else ()
-    fields = {*effective.steps, *(field for _, field in effective.held_back)}
+    fields = {*effective.contributions, *(field for _, field in effective.held_back)}
     for field in sorted(fields, key=lambda e: (e.component, GOVERNED_FIELDS.index(e.name))):
         place = read_path(str(field))
         if not _overlap(asked, place):
             continue
-        if field in effective.steps:
+        if field in effective.contributions:
             yield from _causes(effective, field, asked[len(place) :])
         for (source, held), version in effective.held_back.items():
             if held == field:
@@ -64,18 +66,18 @@ def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
 
 
 def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[Cause]:
-    steps = effective.steps[field]
-    decided = deciding(steps, keys)
+    contributions = effective.contributions[field]
+    decided = deciding(contributions, keys)
     keys_of: dict[str, list[str]] = {}
-    for path, step in sorted(decided.items()):
-        keys_of.setdefault(step.source, []).append(spell_path(path))
+    for path, contribution in sorted(decided.items()):
+        keys_of.setdefault(contribution.source, []).append(spell_path(path))
     reasons: dict[str, tuple[str, str]] = {}
-    for number, step in reversed(list(enumerate(steps))):
-        if step.source not in (*keys_of, *reasons) and (
-            winner := _overriding(step, steps[number + 1 :], keys)
+    for number, contribution in reversed(list(enumerate(contributions))):
+        if contribution.source not in (*keys_of, *reasons) and (
+            winner := _overriding(contribution, contributions[number + 1 :], keys)
         ):
-            reasons[step.source] = winner.source, _reason(effective, winner, step)
-    for source in dict.fromkeys(step.source for step in reversed(steps)):
+            reasons[contribution.source] = winner.source, _reason(effective, winner, contribution)
+    for source in dict.fromkeys(contribution.source for contribution in reversed(contributions)):
         if source not in keys_of:
             continue
         won = (reason for winner, reason in reasons.values() if winner == source)
@@ -88,17 +90,19 @@ def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iter
         yield Cause(source, False, f"{field}: {name} overrides it, since {reason}")
 
 
-def _overriding(step: Step, stronger: Sequence[Step], keys: Keys) -> Step | None:
-    """Returns the strongest step that sets what a step sets under some keys; None if it sets nothing there."""
-    own = list(leaves(step.value)) if isinstance(step.value, Struct) else [()]
+def _overriding(
+    contribution: Contribution, stronger: Sequence[Contribution], keys: Keys
+) -> Contribution | None:
+    """Returns the strongest contribution that overrides `contribution` under `keys`, or None."""
+    own = list(leaves(contribution.value)) if isinstance(contribution.value, Struct) else [()]
     own = [max(each, keys, key=len) for each in own if _overlap(each, keys)]
     if not (own or keys):
         own = [()]
     # Sets, because both documents can have thousands of keys.
     whole, around = set(own), {each[:length] for each in own for length in range(len(each) + 1)}
-    other: Step
+    other: Contribution
     for other in reversed(stronger):
-        if other.source != step.source and any(
+        if other.source != contribution.source and any(
             each in around or any(each[:length] in whole for length in range(len(each)))
             for each in other.keys()  # noqa: SIM118
         ):
@@ -106,19 +110,12 @@ def _overriding(step: Step, stronger: Sequence[Step], keys: Keys) -> Step | None
     return None
 
 
-def _reason(effective: EffectiveState, winner: Step, other: Step) -> str:
-    """Returns why one step is stronger than another."""
+def _reason(effective: EffectiveState, winner: Contribution, other: Contribution) -> str:
+    """Returns why one contribution is stronger than another."""
     policies = {each.name: each for each in effective.policies}
     policy, rival = policies.get(winner.source), policies.get(other.source)
     if policy is not None and policy.spec.enforced:
         reason = _precedence_reason(policy, rival) if rival is not None else "it is enforced"
-    elif winner.attempt is not None:
-        brings = f"{winner.attempt.rollout} brings it" if policy is not None else "it is a rollout"
-        reason = f"{brings}, which beats earlier declarations"
-        if other.attempt is not None:
-            reason = f"{brings}, which beats earlier rollouts"
-    elif winner.after is not None and winner.after is not other.after:
-        reason = f"it was written after {winner.after.rollout}"
     elif policy is not None and rival is not None:
         reason = _precedence_reason(policy, rival)
     else:
@@ -139,4 +136,4 @@ def _precedence_reason(winner: PolicyAt, other: PolicyAt) -> str:
         return "it is nearer"
     if winner.spec.priority != other.spec.priority:
         return f"its priority is higher, {winner.spec.priority} over {other.spec.priority}"
-    return "it was written later, with the same priority"
+    return "its name sorts later, with the same priority"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict, ParseDict
@@ -12,18 +11,25 @@ from controller.auth.caller import Caller
 from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
-from controller.fleet.layers.attempts import attempts_in, layers_of
+from controller.fleet.assignment.rules import id_of
 from controller.fleet.lifecycle.updates import shown_lifecycle
+from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
-from controller.fleet.twin.configuration_drift import read_path
+from controller.fleet.twin.component_views import (
+    viewed_component,
+)
+from controller.fleet.twin.configuration_drift import read_path, spell_path
 from controller.fleet.twin.drift_waivers import (
     COMPONENTS_FIELD,
     MEASURED_FIELD,
     POLICY_FIELD,
+    VERSION_FIELD,
 )
 from controller.fleet.twin.effective import (
     GOVERNED_FIELDS,
     EffectiveState,
+    GovernedField,
     effective_state,
     policy_to_follow,
 )
@@ -45,9 +51,10 @@ from federation.events.aspects import (
     INVENTORY,
     LIFECYCLE,
     LINK_STATE,
-    NODE_ATTEMPTS,
+    NODE_ASSIGNMENT,
     NODE_SPEC,
     PLACEMENT,
+    POLICY_REVISION,
     TPM_BINDING,
     TRUST_CHAIN,
 )
@@ -70,7 +77,7 @@ ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
     "observations": (INVENTORY, ACTUAL_STATE),
     "drift_waivers": (DRIFT_WAIVER,),
     "last_known_good": (ACTUAL_STATE,),
-    "attempts": (NODE_ATTEMPTS,),
+    **dict.fromkeys(("steps", "assigned_revisions"), (NODE_ASSIGNMENT,)),
     "unconfirmed": DECLARED_ASPECTS,
 }
 
@@ -97,6 +104,14 @@ PATH_OVERRIDES = {
 #: Prefix of the governed fields of a node. Drift reports name these fields without it.
 GOVERNING = "effective_desired_state.desired_state"
 
+#: Paths of the query fields that take a component name, such as "version.sip".
+COMPONENT_PATHS = {
+    "version": "actual_state.components.{}.version",
+    "config_hash": "actual_state.components.{}.config_hash",
+    "declared_version": "desired_state.components.{}.target_version",
+    "target_version": f"{GOVERNING}.components.{{}}.target_version",
+}
+
 #: Maximum length of a path, in bytes. Paths into a configuration are the longest.
 MAX_FIELD_BYTES = 1024
 
@@ -119,10 +134,15 @@ class NodeExplanations(Part):
         reply = node_pb2.ExplainNodeResponse(
             field=path, as_of_time=freshness.as_of(node_at.home.domain)
         )
-        node = MessageToDict(
-            whole_node(state, subject, freshness), preserving_proto_field_name=True
-        )
-        value = _value_at(node, path)
+        node = whole_node(state, subject, freshness)
+        value = _value_at(MessageToDict(node, preserving_proto_field_name=True), path)
+        if path == f"{GOVERNING}.{VERSION_FIELD}":
+            declared = node.effective_desired_state.desired_state.components
+            viewed = viewed_component(node.spec.component_type, node.actual_state, declared)
+            if declared and not viewed:
+                hint = f"is ambiguous; use {VERSION_FIELD}.NAME with one of {', '.join(sorted(declared))}"
+                raise InvalidField("field", hint)
+            path = f"{GOVERNING}.{GovernedField(VERSION_FIELD, viewed)}"
         if value is not None:
             ParseDict(value, reply.value)
         reply.chain.extend(_Explainer(self._replica, node_at).chain(path))
@@ -208,20 +228,18 @@ class _Explainer:
     def _declaration(
         self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
     ) -> _Chain:
-        """Yields the event with the declaration of a policy, a rollout or the node."""
-        if "/rollouts/" not in source:
-            keys = (policy.key for policy in effective.policies if policy.name == source)
-            yield from self._key(next(keys, self._node_key(DESIRED_STATE)), role, note)
-            return
-        key = self._node_key(NODE_ATTEMPTS)
-        layers = layers_of(attempts_in(self._state, key.domain, key.subject).attempts)
-        layer = [each.layer for each in layers if each.rollout == source][-1]
-        # The node's viewers may have no role where the rollout is declared. So they get only what the node has of it.
-        for step in islice(self._key(key, role, note), 1):
-            step.event.resource = source
-            step.event.document.Clear()
-            step.event.document.update(MessageToDict(layer.state, preserving_proto_field_name=True))
-            yield step
+        """Yields the event that declares the node's override, or the current revision of a policy."""
+        policy = next((each for each in effective.policies if each.name == source), None)
+        if policy is None:
+            yield from self._key(self._node_key(DESIRED_STATE), role, note)
+        elif id_of(history_of(self._state, policy.domain, policy.policy).latest) == policy.revision:
+            yield from self._key(policy.key, role, note)
+        else:  # The last edit of the policy awaits approval.
+            subject = RolloutId(policy.domain, policy.policy, policy.revision).subject
+            key = Key(policy.domain, subject, POLICY_REVISION)
+            for explanation in self._key(key, role, note):
+                explanation.event.resource = source
+                yield explanation
 
     def _governing(self) -> _Chain:
         """Yields the declarations that decide the desired state, each once."""
@@ -241,9 +259,7 @@ class _Explainer:
         for policy in effective.policies:
             if policy is followed or policy.spec.value_limits:
                 yield from self._key(policy.key, _INPUT)
-        if effective.named_by is not None:
-            yield from self._declaration(effective, effective.named_by.rollout, _INPUT, "")
-        elif effective.desired.policy:
+        if effective.desired.policy:
             yield from self._key(self._node_key(DESIRED_STATE), _INPUT)
 
     def _explanation(
@@ -269,6 +285,9 @@ def _path_of(field: str) -> str:
     """Returns the full path of a field name. Raises `InvalidWrite`."""
     if len(field.encode()) > MAX_FIELD_BYTES:
         raise InvalidField("field", f"is longer than {MAX_FIELD_BYTES} bytes")
+    short_name, _, component = field.partition(".")
+    if component and short_name in COMPONENT_PATHS:
+        return COMPONENT_PATHS[short_name].format(spell_path((component,)))
     query_field = BY_NAME.get(field)
     path = PATH_OVERRIDES.get(field) or (query_field.path if query_field is not None else field)
     if path.partition(".")[0] == MEASURED_FIELD:
@@ -302,5 +321,7 @@ def _value_at(node: dict[str, Any], path: str) -> Any:
     except ValueError as error:
         raise InvalidWrite(str(error), field="field") from error
     for name in names:
+        if isinstance(value, list):  # Reported components are addressed by name.
+            value = {str(each.get("name")): each for each in value if isinstance(each, dict)}
         value = value.get(name) if isinstance(value, dict) else None
     return value

@@ -20,7 +20,7 @@ from controller.rpc.past import OutOfReach, PastReader
 from controller.rpc.services import Part
 from controller.rpc.walk import Walk
 from federation.errors import InvalidField
-from federation.events.aspects import NODE_ATTEMPTS
+from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.codec import UNKNOWN_ASPECTS, Write
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.invalid_values import remove_invalid
@@ -114,9 +114,9 @@ def event_message(
     body = getattr(event, key.aspect, None)  # None: only a later release knows what it says.
     if body is not None:
         remove_invalid(body)
-        if key.aspect == NODE_ATTEMPTS:
-            # They can hold values of a domain that the node has left. `Node.attempts` has what its viewers may see.
-            body.ClearField("attempts")
+        if key.aspect == NODE_ASSIGNMENT:
+            # It can name policies of a domain that the node has left. `Node.steps` has what its viewers may see.
+            body = NODE_ASSIGNMENT.message(generation=body.generation)
         if document := MessageToDict(body, preserving_proto_field_name=True):
             message.document.update(document)
     return message

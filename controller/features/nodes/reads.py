@@ -13,20 +13,23 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
-from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
+from controller.features.nodes.basic_view import fill_basic, keep_basic
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import Members, members_of
+from controller.fleet.assignment.record import describe_steps
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import Stage, Trigger, legal_from, stage_of
-from controller.fleet.resource import POLICY
-from controller.fleet.rollout.history import shown_attempts
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import fill_trust, trust_with
 from controller.fleet.twin.change_rules import check_change_allowed
 from controller.fleet.twin.compliance import Compliance
+from controller.fleet.twin.component_views import (
+    fill_target_versions,
+    target_versions,
+)
 from controller.fleet.twin.connectivity import (
     explain_unknown,
     reported_until_ms,
@@ -34,7 +37,8 @@ from controller.fleet.twin.connectivity import (
 )
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import effective_state, versions_in
+from controller.fleet.twin.drift_delays import delays_of
+from controller.fleet.twin.effective import versions_in
 from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.freshness import Freshness
@@ -64,7 +68,7 @@ from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT, POLICY_RANKS
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2, reads_pb2
@@ -113,7 +117,9 @@ class NodeReads(Part):
         state, nodes = self._replica.state, self._replica.nodes
         count = nodes.columns.pending_rollouts
         path = path_to(state, node.domain)
-        if count and any(each for d in path for each in state.subjects_of(d, "rollouts")):
+        if count and any(
+            each for d in path for kind in ("runs", "jobs") for each in state.subjects_of(d, kind)
+        ):
             nodes.update_now([node.name])
             row = nodes.columns.ids.row_of(node.id)
             if row is not None and (pending := count(np.array([row]), now_ms).item()):
@@ -176,15 +182,16 @@ def whole_node(
     """Returns a node with its effective desired state and its drift in detail. Raises `NotFound`."""
     node_at = required_node(facts, subject)
     node = compose_node(facts, node_at, freshness)
-    supply_policy, analyzer = (
-        AdmissionPolicy(facts, freshness.now_ms),
-        DriftAnalyzer(facts, freshness.now_ms),
-    )
-    policies = analyzer.policies_along(node_at.home.domain)
-    effective = effective_state(facts, node_at.home.domain, subject, policies, supply_policy)
+    analyzer = DriftAnalyzer(facts, freshness.now_ms)
+    assignments = analyzer.assignments(node.domain)
+    assigned, supply_policy = assignments.of(subject), assignments.supply_policy
+    effective = assigned.desired
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
+    versions = target_versions(effective.desired, node.spec.component_type, node.actual_state)
+    fill_target_versions(node, versions)
     node.effective_desired_state.decided_by.update(sources_by_path(effective))
-    node.attempts.extend(shown_attempts(facts, node_at.home.domain, subject))
+    node.assigned_revisions.update({e.name: e.revision for e in assigned.effective.policies})
+    node.steps.extend(describe_steps(facts, node.domain, subject))
     verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
         obstacle = node.effective_desired_state.change_obstacle
@@ -192,16 +199,14 @@ def whole_node(
         if verdict.until_ms is not None:
             set_time(obstacle.end_time, verdict.until_ms)
     for (source, declared), version in sorted(effective.held_back.items()):
-        component = declared.component or main_component(node.spec, node.actual_state)
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
-            reason=supply_policy.coverage(node_at.home.domain, version, component).message,
+            reason=supply_policy.coverage(node_at.home.domain, version, declared.component).message,
             component=declared.component,
         )
     for declared, version in versions_in(effective.desired).items():
-        component = declared.component or main_component(node.spec, node.actual_state)
-        release = resolved_release(supply_policy, node.domain, subject, component, version)
+        release = resolved_release(supply_policy, node.domain, subject, declared.component, version)
         if release is not None and release.refusal:
             node.effective_desired_state.held_back.add(
                 version=version,
@@ -215,10 +220,11 @@ def whole_node(
     fill_trust_chain(node, facts, freshness.now_ms)
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
-        drift = analyzer.drift_of(node_at, effective)
+        drift = analyzer.drift_of(node_at)
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+        node.drift.delays.extend(delays_of(drift))
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(facts, node.domain, subject), supply_policy)
     return node
@@ -261,12 +267,10 @@ class NodeQuery(NodeSelection):
         self.shows_drift = _wants_drift(request.read_mask)
 
     def complete(self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness) -> None:
-        """Fills in the target version in force, and the drift without details. Removes certificates, which are long."""
+        """Fills in the target versions, and the drift without details. Removes certificates, which are long."""
         if node.HasField("agent_key") and node.agent_key.encryption_key.certificates:
             node.agent_key.encryption_key.ClearField("certificates")
-        if summary.effective_version:
-            governing = node.effective_desired_state.desired_state
-            governing.target_version = summary.effective_version
+        fill_target_versions(node, summary.target_versions)
         if not self.shows_drift:
             return
         PendingUpdates(
@@ -279,6 +283,7 @@ class NodeQuery(NodeSelection):
         drift.state = summary.drift_state  # type: ignore[assignment]
         drift.score = summary.drift_score
         drift.drifting_object_count = summary.drift_objects
+        drift.unassigned_object_count = summary.drift_unassigned
         drift.severity = summary.drift_severity  # type: ignore[assignment]
         drift.waived_objects = summary.drift_waived
         if summary.drift_unknown:
@@ -344,7 +349,7 @@ class _NodePage:
                 fill(node, facts, node_at, freshness)
                 self._query.complete(node, summary, freshness)
                 if self.is_basic:
-                    keep_masked(BASIC_FIELDS, node)
+                    keep_basic(node)
                 else:
                     node.trust.MergeFrom(trust_with(doubts[number]))
                     node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
@@ -401,9 +406,7 @@ class _NodeView:
             for aspect in NODE_ASPECTS:
                 yield Key(domain, item, aspect)
             for ancestor in self._state.authority.path_of(domain) or (domain,):
-                for policy in self._state.subjects_of(ancestor, "policies"):
-                    yield from POLICY.keys(ancestor, policy)
-                    yield Key(ancestor, policy, POLICY_RANKS)
+                yield from policy_keys(self._state, ancestor)
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""

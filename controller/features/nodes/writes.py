@@ -212,10 +212,10 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
     masks = masks_below(request, node, "spec", "desired_state")
     spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
     if desired_mask is not None:
-        if "config_hash" in desired_mask.paths:
+        if "target_version" in desired_mask.paths:
             raise InvalidField(
                 "update_mask",
-                "names 'desired_state.config_hash', which the controller computes from the configuration",
+                "names 'desired_state.target_version', which is read-only; update desired_state.components",
             )
         accept_desired_state(desired)
 

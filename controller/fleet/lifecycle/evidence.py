@@ -176,9 +176,9 @@ def immediate_transitions(facts: NodeFacts, automation: Automation) -> list[Tran
         and has_current_report(facts, provisioned)
         and facts.report.runtime.health in _ACCEPTABLE
     ):
-        version = facts.report.reported_version
+        versions = (f", {e.name} {e.version}" for e in facts.report.components if e.version)
         reason = f"health {_format_health(facts)}"
-        reason += f", version {version}"[:MAX_REASON_CHARS] if version else ""
+        reason += "".join(versions)[:MAX_REASON_CHARS]
         requests.append(TransitionRequest(Trigger.ACTIVATE, f"its agent reports: {reason}"))
     return requests
 

@@ -32,23 +32,21 @@ def names_updater(apply: command_pb2.ApplyConfig) -> bool:
 
 def names_software(action: command_pb2.Action) -> bool:
     """Tells whether an action names a version, a content or an updater itself."""
-    parts = (part for _, part in parts_of(action.apply_config, ""))
-    return names_updater(action.apply_config) or any(
-        p.target_version or p.payload_digest for p in parts
-    )
+    parts = action.apply_config.components.values()
+    return any(part.updater or part.target_version or part.payload_digest for part in parts)
 
 
 def why_not_admitted(
-    supply_policy: AdmissionPolicy, domain: str, own_component: str, apply: command_pb2.ApplyConfig
+    supply_policy: AdmissionPolicy, domain: str, apply: command_pb2.ApplyConfig
 ) -> str:
-    """Returns why a node of a domain must not get this, for people; empty if it may. `own_component` is the component
-    to which the node's own version belongs; empty if it is not known.
-    """
-    reasons = (_why_not(supply_policy, domain, *each) for each in parts_of(apply, own_component))
+    """Returns why a node in `domain` must not receive `apply`, or an empty string if it may."""
+    reasons = (_why_not(supply_policy, domain, *each) for each in sorted(apply.components.items()))
     return next(filter(None, reasons), "")
 
 
-def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: Part) -> str:
+def _why_not(
+    supply_policy: AdmissionPolicy, domain: str, component: str, part: command_pb2.ApplyComponent
+) -> str:
     version, digest = part.target_version, part.payload_digest
     is_enforced = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
     enforced_text = f"the supply policy of domain {domain} admits only verified software"

@@ -8,12 +8,16 @@ from typing import Final
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.facts import Facts
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.supply.admitted_content import parts_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.configuration_drift import spell_path
+from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY, labels_among
 from souverix.v1 import drift_pb2, node_pb2
+
+#: The last part of the drift field "components.NAME.files".
+FILES_FIELD: Final = "files"
 
 #: The impact of files that were filled with labels that the node has no longer.
 OTHER_LABELS: Final = "other_labels"
@@ -33,7 +37,7 @@ def add_labels(facts: Facts, domain: str, subject: str, apply: action_pb2.Resolv
         return
     if not any(
         has_templates(part.document) or (part.payload_digest and not part.release.content.image_id)
-        for _, part in parts_of(apply, "")
+        for part in apply.components.values()
     ):
         actual = ACTUAL_STATE.read(facts, domain, subject)
         if actual is None or not any(each.HasField("files") for each in actual.components):
@@ -58,7 +62,7 @@ def difference_of(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tup
 
 def may_have_files(actual: node_pb2.ActualState) -> bool:
     """Tells quickly whether `file_drifts` can find anything in a report."""
-    return bool(actual.components) or has_templates(actual.configuration)
+    return bool(actual.components)
 
 
 def file_drifts(
@@ -69,54 +73,39 @@ def file_drifts(
     actual: node_pb2.ActualState,
 ) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
     """Yields each declared component whose files differ, after its name."""
-    compared = compare_files(supply_policy, domain, subject, desired, actual)
-    return ((name, drift) for name, drift in compared if drift.impact)
+    labels = labels_of(NODE_SPEC.read(supply_policy.facts, domain, subject))
+    for state in actual.components:
+        if (spec := desired.components.get(state.name)) is not None:
+            drift = compare_files(supply_policy, domain, spec, state, labels)
+            if drift is not None and drift.impact:
+                yield state.name, drift
 
 
 def compare_files(
     supply_policy: AdmissionPolicy,
     domain: str,
-    subject: str,
-    desired: node_pb2.DesiredState,
-    actual: node_pb2.ActualState,
-) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
-    """Like `file_drifts`, but also yields files that are as they should be. These have no impact."""
-    if not may_have_files(actual):
-        return
-    spec = NODE_SPEC.read(supply_policy.facts, domain, subject)
-    own = main_component(spec, actual)
-    reported = {each.name: each for each in actual.components}
-    parts: dict[str, node_pb2.DesiredState | node_pb2.ComponentSpec] = {
-        own: desired,
-        **desired.components,
-    }
-    for name, part in sorted(parts.items()):
-        if not (part.target_version or part.HasField("configuration")):
-            continue
-        is_own = part is desired
-        state = reported.get(
-            actual.main_component or name if is_own else name, node_pb2.ComponentState()
-        )
-        impact, found = difference_of(state.files, labels_of(spec))
-        is_configured = state.config_hash or (is_own and actual.config_hash)
-        if not state.HasField("files") and (
-            (is_configured and has_templates(part.configuration))
-            or _in_release(supply_policy, domain, name, state.version)
-        ):
-            impact, found = "not_filled", "no files"
-        if impact or state.HasField("files"):
-            field = f"components.{name}.files" if name else "components.files"
-            severity = drift_pb2.DRIFT_SEVERITY_MEDIUM
-            yield (
-                name,
-                drift_pb2.ComponentDrift(
-                    field=field,
-                    desired="its templates",
-                    actual=found,
-                    impact=impact,
-                    severity=severity,
-                ),
-            )
+    spec: node_pb2.ComponentSpec,
+    state: node_pb2.ComponentState,
+    labels: Mapping[str, str],
+) -> drift_pb2.ComponentDrift | None:
+    """Compares a component's files on a node with `labels`. Correct files have no impact. None: it needs no files."""
+    if not (spec.target_version or spec.HasField("configuration")):
+        return None
+    if state.HasField("files"):
+        impact, found = difference_of(state.files, labels)
+    elif (state.config_hash and has_templates(spec.configuration)) or _in_release(
+        supply_policy, domain, state.name, state.version
+    ):
+        impact, found = "not_filled", "no files"
+    else:
+        return None
+    return drift_pb2.ComponentDrift(
+        field=spell_path((COMPONENTS_FIELD, state.name, FILES_FIELD)),
+        desired="its templates",
+        actual=found,
+        impact=impact,
+        severity=drift_pb2.DRIFT_SEVERITY_MEDIUM,
+    )
 
 
 def _in_release(supply_policy: AdmissionPolicy, domain: str, component: str, version: str) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.facts import Facts
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import contents_of, installed_digest
 from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
 from souverix.v1.supply_chain_pb2 import (
@@ -37,7 +37,6 @@ _UNCLEAR: Final = (node_pb2.RUNTIME_HEALTH_UNKNOWN, node_pb2.RUNTIME_HEALTH_FAIL
 class Installed(NamedTuple):
     """What a node reports of one component."""
 
-    #: Empty: the node's own component, if it is not known which one that is.
     component: str
     #: Empty: the node cannot tell.
     version: str
@@ -70,26 +69,10 @@ def installed_in(component: node_pb2.ComponentState) -> Installed:
     return Installed(component.name, component.version, digest)
 
 
-def own_installed(actual: node_pb2.ActualState, own_component: str) -> Installed:
-    """Returns what is installed of the component to which the node's version belongs."""
-    for each in actual.components:
-        if (each.name, each.version) == (own_component, actual.reported_version):
-            return installed_in(each)
-    return Installed(own_component, actual.reported_version)
-
-
-def installed_on(
-    spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState | None
-) -> tuple[Installed, ...]:
-    """Returns the components of a node, its own first. Those of which nothing is installed are left out."""
-    if actual is None:
-        return ()
-    own = own_installed(actual, main_component(spec, actual))
+def installed_on(actual: node_pb2.ActualState) -> tuple[Installed, ...]:
+    """Returns the components in a report, except those of which nothing is installed."""
     present = (each for each in actual.components if each.version or each.health in _UNCLEAR)
-    others = [each for each in map(installed_in, present) if each != own or not own.version]
-    # The agent's settings may name a main component that the node's spec does not.
-    is_named = not own.component and any(each.version == own.version for each in others)
-    return (own, *others) if own.version and not is_named else tuple(others)
+    return tuple(map(installed_in, present))
 
 
 def compare_content(
@@ -101,7 +84,7 @@ def compare_content(
         return Comparison(Match.OTHER, "its files are damaged")
     artifact = supply_policy.artifact(domain, version, component, digest)
     if artifact is None:
-        return Comparison(Match.NO_RELEASE, "it is not known which component this is")
+        return Comparison(Match.NO_RELEASE, "its version has no artifact")
     coverage, spec, _ = artifact
     if not digest:
         return Comparison(Match.UNKNOWN, "the node does not measure its content")

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache
 from typing import NamedTuple
 
-from controller.fleet.twin.configuration_drift import Path, fields_of, spell_path
+from google.protobuf.struct_pb2 import Struct
+
+from controller.fleet.supply.config_files import FILES_FIELD
+from controller.fleet.twin.component_drift import DriftObject
+from controller.fleet.twin.configuration_drift import (
+    FieldDifference,
+    Path,
+    configuration_hash,
+    fields_of,
+    spell_path,
+)
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, MEASURED_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import EffectiveState, GovernedField, policy_to_follow
 from controller.fleet.twin.software_drift import DIGEST_FIELD
 from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import drift_pb2
-
-_CONFIGURATION = GovernedField(CONFIGURATION_FIELD)
 
 
 class Compliance(NamedTuple):
@@ -39,17 +48,39 @@ def is_policy(source: str) -> bool:
 
 
 def sources_of(effective: EffectiveState, field: GovernedField) -> set[str]:
-    """Returns the names of the resources that decide a field, or any of its keys."""
-    steps = effective.steps.get(field, ())
-    by_key = contributions_by_key(steps) if len(steps) > 1 else {}
-    return {step.source for step in (*steps[-1:], *by_key.values())}
+    """Returns the names of the resources that decide a field or any of its keys.
+
+    Files are generated from the component's release and configuration, so they have the sources of both.
+    """
+    version = field._replace(name=VERSION_FIELD)
+    if field.name == FILES_FIELD:
+        configuration = field._replace(name=CONFIGURATION_FIELD)
+        return sources_of(effective, version) | sources_of(effective, configuration)
+    # A version that is declared without a configuration implies an empty one.
+    values = effective.contributions.get(field) or effective.contributions.get(version, ())
+    by_key = contributions_by_key(values) if len(values) > 1 else {}
+    return {each.source for each in (*values[-1:], *by_key.values())}
 
 
-def sources_of_files(effective: EffectiveState, component: str) -> set[str]:
-    """Returns the resources that decide a component's files. They are made from its release and its configuration."""
-    name = component if component in effective.desired.components else ""
-    version, configuration = (GovernedField(e, name) for e in (VERSION_FIELD, CONFIGURATION_FIELD))
-    return sources_of(effective, version) | sources_of(effective, configuration)
+def sources_of_differences(
+    effective: EffectiveState, differences: Iterable[DriftObject]
+) -> dict[str, set[str]]:
+    """Returns the names of the resources that decide each differing field, by `DriftObject.field`."""
+    of_field = cache(lambda field: sources_of(effective, field))
+    by_key = cache(lambda field: contributions_by_key(effective.contributions.get(field, ())))
+
+    def sources(difference: DriftObject) -> set[str]:
+        match difference.detail:
+            case drift_pb2.ValueDrift(policy=policy):
+                return {policy}
+            case drift_pb2.PolicyDrift():
+                followed = policy_to_follow(effective)
+                return {followed.name} if followed else set()
+            case FieldDifference(path=path) if path in by_key(difference.governed):
+                return {by_key(difference.governed)[path].source}
+        return of_field(difference.governed)
+
+    return {each.field: sources(each) for each in differences}
 
 
 class ComplianceChecker:
@@ -61,19 +92,20 @@ class ComplianceChecker:
     def check(
         self,
         effective: EffectiveState,
+        fields: Iterable[GovernedField],
         differing: Mapping[str, drift_pb2.DriftSeverity],
         unknown: Collection[str],
-        files: Mapping[str, str],
         limits: Iterable[str],
     ) -> Compliance:
-        """Returns the compliance of a node. `differing` has the severity of each field that differs without a waiver.
-        `unknown` and `files` are as in `NodeDrift`. `limits` names the measured values that have one.
+        """Returns the compliance of a node.
+
+        `fields` are the compared component fields, and `differing` has the severity of each difference without a
+        waiver. `unknown` is as in `NodeDrift`. `limits` names the measured values that have a limit.
         """
-        rules = dict(self._declared_rules(effective, differing, unknown))
+        rules: dict[str, bool] = {}
+        for field in fields if effective.policies else ():
+            rules.update(self._rules_in(effective, field, differing, unknown))
         rules.update((f"{MEASURED_FIELD}.{name}", MEASURED_FIELD not in unknown) for name in limits)
-        for field, component in files.items():
-            if any(map(is_policy, sources_of_files(effective, component))):
-                rules[field] = True
         policies = tuple(sorted({each.policy for each in effective.policies}))
         checked = sum(rules.values())
         if violated := [severity for field, severity in differing.items() if rules.get(field)]:
@@ -85,35 +117,34 @@ class ComplianceChecker:
             return Compliance(drift_pb2.COMPLIANCE_STATE_NO_RULES, policies)
         return Compliance(drift_pb2.COMPLIANCE_STATE_COMPLIANT, policies, checked)
 
-    def _declared_rules(
-        self, effective: EffectiveState, differing: Collection[str], unknown: Collection[str]
+    def _rules_in(
+        self,
+        effective: EffectiveState,
+        field: GovernedField,
+        differing: Collection[str],
+        unknown: Collection[str],
     ) -> Iterator[tuple[str, bool]]:
-        """Yields the fields that policies decide, each with whether it can be checked."""
-        for field in effective.steps if effective.policies else ():
-            name = str(field)
-            is_known = name not in unknown
-            if field == _CONFIGURATION:
-                yield from ((each, is_known) for each in self._configuration_rules(effective))
-                continue
-            by_policy = [*map(is_policy, sources_of(effective, field))]
-            if field.name == VERSION_FIELD and str(field._replace(name=DIGEST_FIELD)) in unknown:
-                is_known = False
-            if any(by_policy) and field.name != "constraints":
-                # Of another component's configuration, only the hash is reported. It does not say whose key differs.
-                yield name, is_known and (all(by_policy) or name not in differing)
-
-    def _configuration_rules(self, effective: EffectiveState) -> Iterable[str]:
-        """Returns the fields of the node's own configuration that policies decide."""
-        steps, desired = effective.steps[_CONFIGURATION], effective.desired
-        by_policy = [is_policy(step.source) for step in steps]
+        """Yields the parts of a field that policies decide, each with whether it can be checked."""
+        name, by_policy = str(field), [*map(is_policy, sources_of(effective, field))]
         if not any(by_policy):
-            return ()
-        if (names := self._names_by_hash.get(desired.config_hash)) is None:
-            names = self._names_by_hash[desired.config_hash] = {
-                path: f"{CONFIGURATION_FIELD}.{spell_path(path)}"
-                for path in fields_of(desired.configuration)
-            }
-        if all(by_policy):
-            return names.values()
-        decided = contributions_by_key(steps).items()
-        return [names[keys] for keys, step in decided if keys in names and is_policy(step.source)]
+            return
+        is_known = name not in unknown
+        if field.name == VERSION_FIELD:
+            yield name, is_known and str(field._replace(name=DIGEST_FIELD)) not in unknown
+        elif field.name != CONFIGURATION_FIELD:
+            yield name, is_known
+        elif name in differing:
+            # Only the hash was reported, which does not tell whose key differs.
+            yield name, all(by_policy)
+        else:
+            keys = self._keys_of(field.holder_in(effective.desired).configuration)
+            if not all(by_policy):
+                by_key = contributions_by_key(effective.contributions[field]).items()
+                keys = {p: keys[p] for p, each in by_key if p in keys and is_policy(each.source)}
+            yield from ((f"{name}.{key}", is_known) for key in keys.values())
+
+    def _keys_of(self, document: Struct) -> dict[Path, str]:
+        digest = configuration_hash(document)
+        if digest not in self._names_by_hash:
+            self._names_by_hash[digest] = {path: spell_path(path) for path in fields_of(document)}
+        return self._names_by_hash[digest]

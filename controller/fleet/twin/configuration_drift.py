@@ -262,9 +262,10 @@ def _sort_key(leaf: Leaf) -> str:
     return leaf if isinstance(leaf, str) else json.dumps(leaf, sort_keys=True)
 
 
-def difference_message(difference: FieldDifference) -> drift_pb2.ConfigDifference:
-    """Returns a difference as clients see it."""
+def difference_message(component: str, difference: FieldDifference) -> drift_pb2.ConfigDifference:
+    """Returns the API message for a difference in a component's configuration."""
     return drift_pb2.ConfigDifference(
+        component=component,
         field=difference.field,
         desired=value_of(difference.desired),
         actual=value_of(difference.actual),

@@ -1,8 +1,8 @@
 """Computes the drift of a node: how its reported state differs from its effective desired state.
 
-Drift is computed from the facts at each request. Only these inputs are stored, never the result. Configurations are
-normalised and compared in `configuration_drift.py`, software in `software_drift.py`, measured values in
-`value_limits.py`.
+Drift is computed on request and never stored. During a rollout, a node's assigned spec lags behind its desired state.
+The resulting differences are *unassigned*: they are shown, but add nothing to the score and severity, so that waiting
+neither raises an alert nor quarantines a node. `drift_delays.py` explains them.
 """
 
 from __future__ import annotations
@@ -10,42 +10,37 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
-from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.supply.applications import compare_updater
-from controller.fleet.supply.config_files import compare_files
-from controller.fleet.supply.installed import installed_in, own_installed
-from controller.fleet.twin.compliance import Compliance, ComplianceChecker
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
+from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
+from controller.fleet.twin.component_views import (
+    ByComponent,
+    target_versions,
+)
 from controller.fleet.twin.configuration_drift import (
     DIFFERS_SEVERITY,
     ComparisonRules,
     FieldDifference,
-    Leaf,
-    compare_fields,
-    configuration_hash,
     difference_message,
-    fields_of,
     join_rules,
 )
 from controller.fleet.twin.drift_waivers import (
-    CONFIGURATION_FIELD,
     MEASURED_FIELD,
     POLICY_FIELD,
-    UPDATER_FIELD,
     VERSION_FIELD,
     Waivers,
 )
 from controller.fleet.twin.effective import (
     EffectiveState,
+    GovernedField,
     PolicyAt,
-    declared_in,
-    effective_state,
-    policies_along,
     policy_to_follow,
 )
 from controller.fleet.twin.node import NodeAt
-from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
 from controller.fleet.twin.value_limits import (
     Limits,
     format_limit,
@@ -56,7 +51,6 @@ from controller.fleet.twin.value_limits import (
 from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
-from souverix.versions import component_of
 
 #: Score of one difference, by severity. A node with more severe differences ranks first. One difference of high
 #: severity ranks above two of medium severity.
@@ -68,41 +62,9 @@ WEIGHTS: Mapping[int, float] = {
     drift_pb2.DRIFT_SEVERITY_CRITICAL: 10.0,
 }
 
-_NO_SEVERITY = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
-
 #: Most fields that a reply lists. The others are only counted, so that the reply stays small even if two documents have
 #: nothing in common.
 MAX_DETAILS = 100
-
-
-@dataclass(frozen=True, slots=True)
-class DriftObject:
-    """One difference between desired and reported state."""
-
-    #: The field's name, as in waivers: "target_version", "configuration.stir.mode", "measured.gateway.sessions",
-    #: "components.agent.target_version".
-    field: str
-    severity: drift_pb2.DriftSeverity
-    actual: Leaf
-    detail: (
-        drift_pb2.VersionDrift
-        | FieldDifference
-        | drift_pb2.PolicyDrift
-        | drift_pb2.ValueDrift
-        | drift_pb2.ComponentDrift
-    )
-
-    @property
-    def kind(self) -> str:
-        """What differs, as in `DomainSummary.drift_kinds`."""
-        match self.detail:
-            case drift_pb2.PolicyDrift():
-                return "policy"
-            case drift_pb2.ValueDrift():
-                return "limits"
-            case FieldDifference():
-                return "configuration"
-        return "configuration" if self.field.endswith((".configuration", ".files")) else "software"
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,18 +80,21 @@ class NodeDrift:
     compliance: Compliance
     #: The policy that the node should follow and the one it follows, for `PolicyDrift`.
     policy: drift_pb2.PolicyDrift
-    #: The version that the node should run; empty if none is declared.
-    target_version: str
-    #: The constraints in force, serialized; empty if there are none.
-    constraints: bytes
+    #: The versions that the node should run.
+    target_versions: ByComponent
     #: Limits apply to measured values of the node. Then its drift depends on these values, too.
     has_limits: bool
     #: When time alone can change the drift: a waiver ends, or a measured date leaves its limit. `sys.maxsize`: never.
     valid_until_ms: int
-    #: What the report was compared with.
-    effective: EffectiveState
-    #: The components whose configuration files were compared, by the field of these files.
-    files: Mapping[str, str]
+    #: The node's desired and assigned state.
+    node: AssignedNode
+    #: Why the guard withholds components, by component name.
+    guarded: Mapping[str, str]
+
+    @property
+    def assigned_objects(self) -> list[DriftObject]:
+        """The differences in which the node also differs from its assigned spec."""
+        return [each for each in self.objects if each.is_assigned]
 
     @property
     def state(self) -> drift_pb2.DriftState:
@@ -142,13 +107,13 @@ class NodeDrift:
 
     @property
     def score(self) -> float:
-        """Sum of the weights of all differences."""
-        return sum(WEIGHTS.get(each.severity, 0.0) for each in self.objects)
+        """Sum of the weights of the assigned differences."""
+        return sum(WEIGHTS.get(each.severity, 0.0) for each in self.assigned_objects)
 
     @property
     def severity(self) -> drift_pb2.DriftSeverity:
-        """The highest severity of all differences."""
-        return _worst(each.severity for each in self.objects)
+        """The highest severity of the assigned differences."""
+        return _worst(each.severity for each in self.assigned_objects)
 
     def message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
         """Returns the drift as clients see it. Without `details` it holds only what is needed to sort and count.
@@ -158,6 +123,7 @@ class NodeDrift:
             state=self.state,
             score=self.score,
             drifting_object_count=len(self.objects),
+            unassigned_object_count=len(self.objects) - len(self.assigned_objects),
             severity=self.severity,
             waived_objects=len(self.waived),
             unknown_fields=self.unknown,
@@ -178,14 +144,14 @@ class NodeDrift:
             if isinstance(each.detail, drift_pb2.VersionDrift):
                 drift.version_drifts.append(each.detail)
             elif isinstance(each.detail, FieldDifference):
-                differences.append(each.detail)
+                differences.append((each.governed.component, each.detail))
             elif isinstance(each.detail, drift_pb2.ComponentDrift):
                 drift.component_drifts.append(each.detail)
         if differences:
             config = drift.config_drift
             config.objects = len(differences)
-            config.severity = _worst(each.severity for each in differences)
-            config.details.extend(map(difference_message, differences[:MAX_DETAILS]))
+            config.severity = _worst(each.severity for _, each in differences)
+            config.details.extend(difference_message(*each) for each in differences[:MAX_DETAILS])
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
         in_force = [e.detail for e in self.objects if isinstance(e.detail, drift_pb2.PolicyDrift)]
@@ -210,73 +176,53 @@ class DriftAnalyzer:
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self.now_ms = now_ms
         self._facts = facts
-        self._policies_by_domain: dict[str, list[PolicyAt]] = {}
-        #: Domains with limits for measured values. Nodes of other domains skip this check.
-        self._domains_with_limits: set[str] = set()
+        self._assignments: dict[str, Assignments] = {}
         self._supply_policy = AdmissionPolicy(facts, now_ms)
         self._compliance = ComplianceChecker()
 
-    def policies_along(self, domain: str) -> list[PolicyAt]:
-        """Returns all policies on the path of a domain, from the root down."""
-        policies = self._policies_by_domain.get(domain)
-        if policies is None:
-            policies = self._policies_by_domain[domain] = policies_along(self._facts, domain)
-            if any(policy.spec.value_limits for policy in policies):
-                self._domains_with_limits.add(domain)
-        return policies
+    def assignments(self, domain: str) -> Assignments:
+        """Returns the reader of the desired and assigned state of a domain's nodes."""
+        if domain not in self._assignments:
+            self._assignments[domain] = Assignments(self._facts, domain, self._supply_policy)
+        return self._assignments[domain]
 
-    def drift_of(self, node_at: NodeAt, effective: EffectiveState | None = None) -> NodeDrift:
-        """Returns the drift of a node. `effective` is its effective desired state, if the caller has it."""
+    def drift_of(self, node_at: NodeAt) -> NodeDrift:
+        """Returns the drift of a node."""
         facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
-        path_policies = self.policies_along(domain)
-        if effective is None:
-            effective = effective_state(facts, domain, subject, path_policies, self._supply_policy)
-        policies = effective.policies
+        node = self.assignments(domain).of(subject)
+        desired, rendered, actual = node.desired, node.rendered, node.report.actual
+        spec = NODE_SPEC.read(facts, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report = facts.winner(key)
-        actual: node_pb2.ActualState | None = report.body() if report is not None else None
-        report_ms = effective_ms(facts, key, report) if report is not None else None
-        policy = self._policy_to_follow(effective, actual)
-        unknown: list[str] = []
-        differences: list[DriftObject] = []
-        if effective.desired.target_version:
-            differences, unknown = self._version(node_at, effective.desired.target_version, actual)
-        if effective.desired.HasField("configuration"):
-            if actual is None:
-                unknown.append(CONFIGURATION_FIELD)
-            else:
-                for difference in _differences(effective.desired, actual, policies):
-                    name = f"{CONFIGURATION_FIELD}.{difference.field}"
-                    differences.append(
-                        DriftObject(name, difference.severity, difference.actual, difference)
-                    )
-        if effective.desired.components:
-            differing, missing = _compare_components(
-                self._supply_policy, domain, effective.desired, actual
-            )
-            differences.extend(differing)
-            unknown.extend(missing)
-        files = {}
-        if actual is not None:
-            compared = compare_files(
-                self._supply_policy, domain, subject, effective.desired, actual
-            )
-            for component, file in compared:
-                files[file.field] = component
-                if file.impact:
-                    differences.append(DriftObject(file.field, file.severity, file.actual, file))
-        bundle = effective.desired.policy
-        if (policy.policy and actual is None) or (bundle and not policy.policy):
+        report, rules = facts.winner(key), _rules_of(desired.policies)
+        compare = partial(
+            ComponentComparison,
+            actual=actual,
+            labels=spec.labels,
+            rules=rules,
+            supply_policy=self._supply_policy,
+            domain=domain,
+        )
+
+        components = compare(_applicable_components(desired, actual))
+        policy = self._policy_to_follow(desired, actual)
+        differences = components.differences + _policy_object(policy, actual)
+        if differences and (rendered.guarded or node.behind()):
+            assigned = compare(rendered.components).differences
+            assigned += _policy_object(self._policy_to_follow(node.effective, actual), actual)
+            names = {each.field for each in assigned}
+            differences = [each._replace(is_assigned=each.field in names) for each in differences]
+
+        unknown = [*map(str, components.unknown)]
+        if (policy.policy and report is None) or (desired.desired.policy and not policy.policy):
             unknown.append(POLICY_FIELD)
-        elif actual is not None:
-            differences.extend(_policy_object(policy, actual))
-        limits = limits_for(policies) if domain in self._domains_with_limits else {}
+        limits = limits_for(desired.policies)
         next_ms = sys.maxsize
-        if limits and actual is None:
+        if limits and report is None:
             unknown.append(MEASURED_FIELD)
-        elif limits and actual is not None:
-            outside, next_ms = self._values(limits, actual, policies)
+        elif limits:
+            outside, next_ms = self._values(limits, actual, rules)
             differences.extend(outside)
+
         waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
         objects, waived = [], []
         for each in differences:
@@ -288,46 +234,24 @@ class DriftAnalyzer:
         severities = {each.field: each.severity for each in objects}
         return NodeDrift(
             self.now_ms,
-            report_ms,
+            None if report is None else effective_ms(facts, key, report),
             tuple(objects),
             tuple(waived),
             tuple(unknown),
-            self._compliance.check(effective, severities, unknown, files, limits),
+            self._compliance.check(desired, components.fields, severities, unknown, limits),
             policy,
-            effective.desired.target_version,
-            effective.desired.constraints.SerializeToString(deterministic=True),
+            target_versions(desired.desired, spec.component_type, actual),
             bool(limits),
             min(next_ms, waivers.next_end_ms()),
-            effective,
-            files,
+            node,
+            rendered.guarded,
         )
-
-    def _version(
-        self, node_at: NodeAt, desired: str, actual: node_pb2.ActualState | None
-    ) -> tuple[list[DriftObject], list[str]]:
-        """Compares the node's own software. Returns the difference, and the field that is not known."""
-        if actual is None or not actual.reported_version:
-            return [], [VERSION_FIELD]
-        domain = node_at.home.domain
-        component = main_component(NODE_SPEC.read(self._facts, domain, node_at.subject), actual)
-        installed = own_installed(actual, component)
-        difference = software_difference(self._supply_policy, domain, desired, installed)
-        if not difference.severity:
-            return [], [DIGEST_FIELD] * difference.is_content_unknown
-        drift = drift_pb2.VersionDrift(
-            component=component or component_of(desired, actual.reported_version),
-            desired=desired,
-            actual=actual.reported_version,
-            severity=difference.severity,
-            impact=difference.impact,
-        )
-        return [DriftObject(VERSION_FIELD, difference.severity, difference.actual, drift)], []
 
     def _values(
-        self, limits: Limits, actual: node_pb2.ActualState, policies: Sequence[PolicyAt]
+        self, limits: Limits, actual: node_pb2.ActualState, rules: ComparisonRules
     ) -> tuple[list[DriftObject], int]:
         """Returns the measured values that are outside of their limits, and when the next one leaves its limit."""
-        measured, rules = values_in(actual), _rules_of(policies)
+        measured = values_in(actual)
         violations, next_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
             value = measured.get(name)
@@ -344,24 +268,20 @@ class DriftAnalyzer:
                 policy=policy.name,
                 since_time=timestamp(until_ms) if until_ms else None,
             )
-            violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", severity, value, drift))
+            violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", value, drift))
         return violations, next_ms
 
     def _policy_to_follow(
-        self, effective: EffectiveState, actual: node_pb2.ActualState | None
+        self, effective: EffectiveState, actual: node_pb2.ActualState
     ) -> drift_pb2.PolicyDrift:
         nearest = policy_to_follow(effective)
-        drift = drift_pb2.PolicyDrift()
-        if actual is not None:
-            drift.actual_version = actual.policy_version
-            drift.actual_policy = actual.policy
+        drift = drift_pb2.PolicyDrift(
+            actual_version=actual.policy_version, actual_policy=actual.policy
+        )
         if nearest is not None:
             drift.policy = nearest.policy
             drift.policy_version = nearest.spec.version
-            written = self._facts.winner(nearest.key)
-            if written is not None:
-                since_ms = effective_ms(self._facts, nearest.key, written)
-                drift.stale_by.FromMilliseconds(max(0, self.now_ms - since_ms))
+            drift.stale_by.FromMilliseconds(max(0, self.now_ms - nearest.time_ms))
         return drift
 
 
@@ -369,57 +289,18 @@ def _worst(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeve
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
 
 
-def _differences(
-    desired: node_pb2.DesiredState, actual: node_pb2.ActualState, policies: Sequence[PolicyAt]
-) -> list[FieldDifference]:
-    if desired.config_hash and desired.config_hash == actual.config_hash:
-        return []
-    wanted, found = fields_of(desired.configuration), fields_of(actual.configuration)
-    return compare_fields(wanted, found, _rules_of(policies))
-
-
-def _compare_components(
-    supply_policy: AdmissionPolicy,
-    domain: str,
-    desired: node_pb2.DesiredState,
-    actual: node_pb2.ActualState | None,
-) -> tuple[list[DriftObject], list[str]]:
-    """Compares the node's other components. Returns the differences, and the fields that the node has not reported."""
-    reported = {each.name: each for each in actual.components} if actual is not None else {}
-    differences, unknown = [], []
-    for declared in declared_in(desired):
-        if not declared.component:
-            continue
-        spec = declared.holder_in(desired)
-        component = reported.get(
-            declared.component, node_pb2.ComponentState(name=declared.component)
-        )
-        drift = drift_pb2.ComponentDrift(field=str(declared))
-        if declared.name == UPDATER_FIELD:
-            drift.desired = spec.updater
-            if actual is None or not compare_updater(actual, component, drift):
-                unknown.append(drift.field)
-            elif drift.severity:
-                differences.append(DriftObject(drift.field, drift.severity, drift.actual, drift))
-            continue
-        if declared.name == VERSION_FIELD:
-            drift.desired, drift.actual = spec.target_version, component.version
-            difference = software_difference(
-                supply_policy, domain, drift.desired, installed_in(component)
-            )
-            drift.severity, drift.impact, found, is_content_unknown = difference
-            if is_content_unknown:
-                unknown.append(str(declared._replace(name=DIGEST_FIELD)))
-        else:
-            drift.desired = configuration_hash(spec.configuration)
-            drift.actual = found = component.config_hash
-            drift.severity = _NO_SEVERITY if drift.desired == drift.actual else DIFFERS_SEVERITY
-        # A component can be installed without a configuration, but not without a version.
-        if not drift.actual and (declared.name == VERSION_FIELD or not component.version):
-            unknown.append(drift.field)
-        elif drift.severity:
-            differences.append(DriftObject(drift.field, drift.severity, found or None, drift))
-    return differences, unknown
+def _applicable_components(
+    desired: EffectiveState, actual: node_pb2.ActualState
+) -> dict[str, node_pb2.ComponentSpec]:
+    """Returns the specs to compare. A policy that declares only a version does not apply if the component is absent."""
+    specs = dict(desired.desired.components)
+    if reported := {each.name for each in actual.components}:
+        for name in specs.keys() - reported:
+            spec = specs[name]
+            source = desired.decided_by.get(str(GovernedField(VERSION_FIELD, name)), "")
+            if is_policy(source) and not (spec.updater or spec.HasField("configuration")):
+                del specs[name]
+    return specs
 
 
 def _rules_of(policies: Sequence[PolicyAt]) -> ComparisonRules:
@@ -446,7 +327,7 @@ def _policy_object(
     drift.CopyFrom(policy)
     drift.severity = severity
     actual_value = f"{actual.policy}/{actual.policy_version}"
-    return [DriftObject(POLICY_FIELD, severity, actual_value, drift)]
+    return [DriftObject(POLICY_FIELD, actual_value, drift)]
 
 
 def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_pb2.WaivedDrift:
@@ -458,4 +339,6 @@ def _waived_message(each: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_p
         return drift_pb2.WaivedDrift(waiver=waiver, value=each.detail)
     if isinstance(each.detail, drift_pb2.ComponentDrift):
         return drift_pb2.WaivedDrift(waiver=waiver, component=each.detail)
-    return drift_pb2.WaivedDrift(waiver=waiver, configuration=difference_message(each.detail))
+    return drift_pb2.WaivedDrift(
+        waiver=waiver, configuration=difference_message(each.governed.component, each.detail)
+    )

@@ -14,9 +14,7 @@ from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2
 
-#: Names that a waiver uses. For one field of the configuration, the field's path follows `CONFIGURATION_FIELD` after a
-#: dot. For one measured value, its name follows `MEASURED_FIELD`. For a field of another component, the component and
-#: the field follow `COMPONENTS_FIELD`.
+#: Parts of the field names that waivers use, as in "components.sip.configuration.stir.mode" or "measured.sip.peers".
 VERSION_FIELD = "target_version"
 POLICY_FIELD = "policy_version"
 CONFIGURATION_FIELD = "configuration"
@@ -66,14 +64,10 @@ class Waivers:
 
 def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) -> None:
     """Checks a new waiver. Raises `InvalidWrite`."""
-    if field not in (VERSION_FIELD, POLICY_FIELD) and not any(
-        covers(scope, field) for scope in (CONFIGURATION_FIELD, MEASURED_FIELD, COMPONENTS_FIELD)
-    ):
+    if field != POLICY_FIELD and field.partition(".")[0] not in (MEASURED_FIELD, COMPONENTS_FIELD):
         raise InvalidWrite(
-            f"field {field[:80]!r} is none that drifts; name {VERSION_FIELD}, {POLICY_FIELD}, a field of the "
-            f'configuration such as "{CONFIGURATION_FIELD}.stir.mode", a measured value such as '
-            f'"{MEASURED_FIELD}.gateway.certificate_end", or one of another component such as '
-            f'"{COMPONENTS_FIELD}.agent.{VERSION_FIELD}"',
+            f"field {field[:80]!r} cannot drift; use components.NAME.target_version, "
+            "components.NAME.configuration.KEY, measured.NAME.VALUE or policy_version",
             field="field",
         )
     if not reason:

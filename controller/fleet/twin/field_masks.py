@@ -44,7 +44,8 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
     """Returns the old message with the fields in a checked mask set to their new values. Fields without a new value are
     cleared.
 
-    The path "*" replaces the whole message. An empty mask selects the fields that are set in `new`.
+    The path "*" replaces the whole message. An empty mask selects the fields that are set in `new`, also within the
+    entries of a map of messages: setting one component's version keeps its configuration, and the other components.
     """
     merged = type(old)()
     merged.CopyFrom(old)
@@ -52,11 +53,25 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
         for descriptor, _ in new.ListFields():
             merged.ClearField(descriptor.name)
         merged.MergeFrom(new)
+        for descriptor, entries in new.ListFields():
+            if _is_map_of_messages(descriptor):
+                for key, entry in getattr(old, descriptor.name).items():
+                    updated = (
+                        apply_update_mask(mask, entry, entries[key]) if key in entries else entry
+                    )
+                    getattr(merged, descriptor.name)[key].CopyFrom(updated)
         return merged
     if "*" in mask.paths:
         return new
     mask.MergeMessage(new, merged, replace_message_field=True, replace_repeated_field=True)
     return merged
+
+
+def _is_map_of_messages(field: Any) -> bool:
+    entry = field.message_type
+    return bool(
+        entry and entry.GetOptions().map_entry and entry.fields_by_name["value"].message_type
+    )
 
 
 def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, FieldMask]:
@@ -82,15 +97,6 @@ def masks_below(request: Any, resource: Message, *fields: str) -> dict[str, Fiel
             field=fields[0],
         )
     return masks
-
-
-def changes_field(mask: FieldMask, new: Message, field: str) -> bool:
-    """Tells whether an update changes a field, by the rules of `apply_update_mask`."""
-    if mask.paths:
-        return any(path == "*" or path.partition(".")[0] == field for path in mask.paths)
-    if new.DESCRIPTOR.fields_by_name[field].has_presence:
-        return new.HasField(field)
-    return bool(getattr(new, field))
 
 
 def _check_path(path: str, message: type[Message], mask: str) -> None:

@@ -27,7 +27,7 @@ MAX_LABELS = 64
 MAX_WORD_BYTES = 128
 MAX_LABEL_VALUE_BYTES = 512
 
-#: Most other components of a node. Agents manage no more than this.
+#: Most components of a node. Agents manage no more than this.
 MAX_COMPONENTS = 16
 
 #: Name of a component, as in the settings of agents.
@@ -144,20 +144,16 @@ def _check_quarantine_after(span: Duration, field: str) -> None:
 
 
 def accept_desired_state(desired: node_pb2.DesiredState, field: str = "desired_state") -> None:
-    """Checks a desired state, and sets its hash to that of its configuration. Raises `InvalidWrite`."""
+    """Validates a node's override. Raises `InvalidWrite`."""
     check_size(desired, field)
     if desired.policy:
         check_id(desired.policy, f"{field}.policy")
-    check_text(desired.target_version, f"{field}.target_version", MAX_WORD_BYTES)
-    check_text(desired.config_name, f"{field}.config_name", MAX_WORD_BYTES)
+    if desired.target_version:
+        detail = f"is read-only; set {field}.components.NAME.target_version instead"
+        raise _invalid_field(f"{field}.target_version", detail)
     if desired.HasField("constraints"):
         _check_constraints(desired.constraints, field)
     check_components(desired.components, f"{field}.components")
-    # Clients may send back the hash that they read, beside a changed configuration.
-    is_configured = desired.HasField("configuration")
-    digest = configuration_hash(desired.configuration) if is_configured else ""
-    if desired.config_hash != digest:
-        desired.config_hash = digest
 
 
 def check_policy_spec(spec: policy_pb2.PolicySpec) -> None:
@@ -165,20 +161,17 @@ def check_policy_spec(spec: policy_pb2.PolicySpec) -> None:
     check_size(spec, "spec")
     check_text(spec.display_name, "spec.display_name")
     check_text(spec.version, "spec.version", MAX_WORD_BYTES)
-    check_text(spec.target_version, "spec.target_version", MAX_WORD_BYTES)
     _check_tags(spec.tags, "spec")
     if spec.HasField("constraints"):
         _check_constraints(spec.constraints, "spec")
     check_components(spec.components, "spec.components")
-    if spec.HasField("configuration"):
-        configuration_hash(spec.configuration)
     if spec.HasField("drift_rules"):
         _check_drift_rules(spec.drift_rules)
     check_value_limits(spec.value_limits)
 
 
 def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: str) -> None:
-    """Checks what is declared for the other components of nodes. Raises `InvalidWrite`, which names the field."""
+    """Checks what is declared for the components of nodes. Raises `InvalidWrite`, which names the field."""
     if len(components) > MAX_COMPONENTS:
         raise _invalid_field(field, f"holds more than {MAX_COMPONENTS} components")
     for name, spec in components.items():

@@ -28,7 +28,7 @@ class Change(enum.Flag):
     POLICIES = enum.auto()
     #: Anything may have changed.
     FACTS = enum.auto()
-    #: An attempt has come further, and no layer has changed. Only rollouts care for that.
+    #: A step has advanced, and no pin has changed. Only rollouts depend on this.
     PROGRESS = enum.auto()
 
 

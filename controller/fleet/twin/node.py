@@ -29,6 +29,9 @@ from controller.fleet.facts import (
 )
 from controller.fleet.lifecycle.updates import shown_lifecycle
 from controller.fleet.supply.hardware import REPORTED_FIELDS
+from controller.fleet.twin.component_views import (
+    reported_version,
+)
 from controller.fleet.twin.connectivity import (
     fill_present_link,
     fill_recorded_link,
@@ -291,6 +294,9 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())
+    if node.HasField("actual_state"):
+        actual = node.actual_state
+        actual.reported_version = reported_version(node.spec.component_type, actual)
     if node.actual_state.HasField("last_known_good"):
         node.actual_state.ClearField("last_known_good")
     if recorded_phase := node.lifecycle.phase:

@@ -7,7 +7,6 @@ from typing import Final
 from controller.fleet.supply.admission_policy import (
     VERSION_NOT_PROVED,
     AdmissionPolicy,
-    main_component,
 )
 from controller.fleet.supply.certificates import chain_of
 from controller.fleet.supply.hardware import hardware_of
@@ -19,6 +18,9 @@ from controller.fleet.supply.installed import (
     verdict_on,
 )
 from controller.fleet.supply.platforms import sbom_for
+from controller.fleet.twin.component_views import (
+    viewed_component,
+)
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
 #: Digits of a signature that are shown: enough to distinguish it, but too few to copy it.
@@ -28,7 +30,7 @@ SIGNATURE_DIGITS: Final = 32
 def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     """Fills the data of the artifacts that match the software and the firmware that the node reports."""
     _fill_firmware(node, supply_policy)
-    for installed in installed_on(node.spec, node.actual_state):
+    for installed in installed_on(node.actual_state):
         _fill_component(node, supply_policy, installed)
 
 
@@ -89,11 +91,11 @@ def _fill_software(
     spec: artifact_pb2.ArtifactSpec,
     sbom_format: str,
 ) -> None:
-    """Enters a measured component as the node's own software, its first container, or its operating system."""
+    """Enters a measured component as the node's viewed software, its first container, or its operating system."""
     software = node.supply_chain.software
     kind = "payload" if spec.HasField("payload_signature") else "dsse"
     signature = component.signer and f"{kind}:{component.signer}"
-    if component.name == main_component(node.spec, node.actual_state):
+    if component.name == viewed_component(node.spec.component_type, node.actual_state):
         software.artifact, software.signature = component.artifact, signature
         software.attestations.extend(
             f"{component.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))

@@ -60,12 +60,12 @@ def fill_last_known_good(
 def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[str]:
     """Yields what the node could not know when it called a state good."""
     good = node.last_known_good
-    state = node_pb2.ActualState(reported_version=good.version)
+    state = node_pb2.ActualState()
     for each in good.components:
         state.components.add(name=each.name, version=each.version, digest=each.digest)
     if any(
         verdict_on(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
-        for installed in installed_on(node.spec, state)
+        for installed in installed_on(state)
     ):
         yield "not all of its software is verified"
     if good.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:

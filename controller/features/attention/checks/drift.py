@@ -18,11 +18,12 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.drift_onset import onset_of, values_outside
+from controller.fleet.drift_onset import onset_of, step_times_ms, values_outside
 from controller.fleet.facts import optional_ms, some_of
-from controller.fleet.layers.attempts import attempts_in, layers_of
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
-from controller.fleet.twin.drift import WEIGHTS, DriftObject
+from controller.fleet.twin.component_drift import DriftObject
+from controller.fleet.twin.drift import WEIGHTS
+from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DESIRED_STATE
 from souverix.formatting import format_exact_duration
@@ -41,7 +42,8 @@ NODE_DRIFT = AttentionKind(
 
 
 def _drifting(fleet: Fleet) -> Mask:
-    return fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+    """Selects the nodes with assigned differences. Waiting for a rollout needs no attention."""
+    return np.greater(fleet.column("drift_objects"), fleet.column("drift_unassigned"))
 
 
 def _drifting_members(fleet: Fleet) -> Iterator[Members]:
@@ -59,9 +61,9 @@ def check_drift(node: CheckedNode) -> Iterator[Condition]:
     drift = node.drift
     if drift.valid_until_ms < sys.maxsize:
         node.requeue_at(drift.valid_until_ms)
-    if not drift.objects:
+    if not drift.assigned_objects:
         return
-    worst_first = sorted(drift.objects, key=lambda each: (-each.severity, each.field))
+    worst_first = sorted(drift.assigned_objects, key=lambda each: (-each.severity, each.field))
     fields = some_of([_format_field(each) for each in worst_first], NAMED_FIELDS)
     worst_weight = WEIGHTS.get(worst_first[0].severity, 0.0)
     yield node.condition(
@@ -80,13 +82,12 @@ def _drift_since_ms(node: CheckedNode) -> int:
     """Returns when the drift can have begun. That is when the declarations it differs from were written, or when the
     node last applied something, or when a measured date left its limit. These times do not change with every report.
     """
-    onset, report_ms = onset_of(node.facts, node.subject, node.drift), node.report_ms or 0
+    onset, report_ms = onset_of(node.drift), node.report_ms or 0
     applied_ms = optional_ms(node.report, "last_applied_time")
-    layers = layers_of(attempts_in(node.facts, node.domain, node.subject).attempts)
     times_ms = (
         onset.policies_ms,
         node.written_ms(DESIRED_STATE) if onset.is_own else None,
-        *(each.begin_time.ToMilliseconds() for each in layers if onset.is_own),
+        *(step_times_ms(node.drift.node.record) if onset.is_own else ()),
         # The node's clock may be wrong, so this is limited to the time when the report took effect.
         None if applied_ms is None else min(report_ms, applied_ms),
     )
@@ -100,6 +101,27 @@ def _format_field(each: DriftObject) -> str:
     actual = each.detail.actual if each.detail.HasField("actual") else "missing"
     policy = "/".join(each.detail.policy.split("/")[1::2])
     return f"{each.field} ({actual}; limit of policy {policy}: {each.detail.limit})"
+
+
+COMPONENT_GUARDED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_COMPONENT_GUARDED,
+    weight=12,
+    title="A component of {id} cannot be changed safely",
+    group="{count} nodes of {domain} have a component that cannot be changed safely",
+    dated=False,
+)
+
+
+@node_check(
+    stages=IN_SERVICE,
+    candidates=lambda fleet: fleet.column("is_guarded"),
+    ignores=Change.MEASUREMENTS,
+)
+def check_guarded(node: CheckedNode) -> Iterator[Condition]:
+    """Finds components that the guard leaves out of the node's spec."""
+    if guarded := sorted(node.drift.guarded.items()):
+        message = "; ".join(f"{name} keeps running unchanged: {reason}" for name, reason in guarded)
+        yield node.condition(COMPONENT_GUARDED, node.now_ms, message, f"get drift {node.subject}")
 
 
 UPDATE_FAILED = AttentionKind(
@@ -121,7 +143,7 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     its desired state: otherwise nobody wants the update any more. Measured values are no part of that state.
     """
     stuck = node_pb2.UPDATE_STATE_STUCK
-    is_as_desired = len(node.drift.objects) == len(values_outside(node.drift))
+    is_as_desired = len(node.drift.assigned_objects) == len(values_outside(node.drift))
     states = {stuck} if is_as_desired else UNSUCCESSFUL_STATES.keys()
     failed = [
         (component.name, last)

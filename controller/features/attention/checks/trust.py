@@ -25,7 +25,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import installed_on, verdict_on
 from controller.fleet.trust_score import Doubt
-from controller.fleet.twin.effective import component_type_of, effective_state, versions_in
+from controller.fleet.twin.effective import versions_in
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import ATTESTATION, INVENTORY, NODE_SPEC, PLACEMENT, RETURN_INCIDENT
@@ -127,9 +127,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     supply_policy, domain = node.supply_policy, node.domain
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
-    own_component = component_type_of(node.facts, domain, node.subject)
-    policies = node.analyzer.policies_along(domain)
-    effective = effective_state(node.facts, domain, node.subject, policies, supply_policy)
+    effective = node.analyzer.assignments(domain).of(node.subject).desired
     held_back = (
         (version, governed_field.component)
         for (_, governed_field), version in effective.held_back.items()
@@ -142,7 +140,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     def first_unverified(versions: Iterable[tuple[str, str]]) -> str:
         """Describes the first version that no verified artifact covers. Each comes with its component."""
         coverages = (
-            supply_policy.coverage(domain, version, component or own_component)
+            supply_policy.coverage(domain, version, component)
             for version, component in versions
             if version
         )
@@ -150,11 +148,11 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
 
     verdicts = (
         (each.component, *verdict_on(supply_policy, domain, each))
-        for each in installed_on(node.value(NODE_SPEC), node.report)
+        for each in installed_on(node.report)
     )
     running = next(
         (
-            reason if component == own_component else f"{component}: {reason}"
+            f"{component}: {reason}"
             for component, verdict, reason in verdicts
             if verdict == supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED
         ),

@@ -8,9 +8,12 @@ from typing import Final, NamedTuple
 
 from controller.features.supply.sboms.store import Document
 from controller.fleet.facts import Facts, exists, home_of, timestamp
+from controller.fleet.twin.component_views import (
+    reported_version,
+)
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import ACTUAL_STATE, NODE_SBOM
+from federation.events.aspects import ACTUAL_STATE, NODE_SBOM, NODE_SPEC
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
@@ -87,8 +90,9 @@ class Lineage(Reconciler[str]):
             return
         earlier = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
         actual = ACTUAL_STATE.read(proposal, domain, subject)
-        own_version = actual.reported_version if actual is not None else ""
-        new = [_version_of(each, own_version, proposal.wall_ms) for each in due]
+        spec = NODE_SPEC.read(proposal, domain, subject) or NODE_SPEC.message()
+        node_version = reported_version(spec.component_type, actual) if actual is not None else ""
+        new = [_version_of(each, node_version, proposal.wall_ms) for each in due]
         lineage = facts_pb2.NodeSbom(
             versions=[*(v for v in new if not v.component), *earlier.versions][:MAX_VERSIONS],
             releases=_kept(
@@ -104,7 +108,7 @@ def _is_newest(lineage: facts_pb2.NodeSbom, observed: Observed) -> bool:
     return [(v.digest, v.artifact) for v in newest] == [(observed.digest, observed.artifact)]
 
 
-def _version_of(observed: Observed, own_version: str, now_ms: int) -> artifact_pb2.SbomVersion:
+def _version_of(observed: Observed, node_version: str, now_ms: int) -> artifact_pb2.SbomVersion:
     document = observed.document
     return artifact_pb2.SbomVersion(
         digest=observed.digest,
@@ -112,7 +116,7 @@ def _version_of(observed: Observed, own_version: str, now_ms: int) -> artifact_p
         reason=document.reason,
         component_count=document.component_count,
         unidentified_count=document.unidentified_count,
-        software_version=observed.version or own_version,
+        software_version=observed.version or node_version,
         observe_time=timestamp(observed.observed_ms) if observed.observed_ms else None,
         record_time=timestamp(now_ms),
         component=observed.component,

@@ -7,8 +7,10 @@ from random import Random
 from typing import Any
 
 from controller.fleet.facts import timestamp
+from controller.fleet.revisions.edits import write_policy
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.trust_score import fill_trust
+from controller.fleet.twin.component_views import fill_target_versions, target_versions
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -26,7 +28,6 @@ from federation.events.aspects import (
     LINK_STATE,
     NODE_SPEC,
     PLACEMENT,
-    POLICY,
 )
 from federation.events.identifiers import Aspect
 from federation.state.state import State
@@ -147,7 +148,11 @@ class RandomFleet:
         labels = {"site": chance.choice(["s1", "s2"])} if chance.random() < 0.5 else {}
         kind: Any = chance.randrange(6)
         return NODE_SPEC, node_pb2.NodeSpec(
-            kind=kind, region=chance.choice(REGIONS), tags=tags, labels=labels
+            kind=kind,
+            region=chance.choice(REGIONS),
+            tags=tags,
+            labels=labels,
+            component_type=("", "app", "agent")[kind % 3],
         )
 
     def _desired(self) -> tuple[Aspect, Any]:
@@ -167,10 +172,10 @@ class RandomFleet:
         )
         body.runtime.health = health
         if self.chance.random() < 0.5:
-            body.components["app"].configuration.update(
+            body.components[0].configuration.update(
                 {"a": self.chance.randrange(3), "b": {"c": "x"}}
             )
-            body.config_hash = configuration_hash(body.components["app"].configuration)
+            body.components[0].config_hash = configuration_hash(body.components[0].configuration)
         if self.chance.random() < 0.7:
             end_ms = self.controller.now_ms + self.chance.randrange(2_000_000)
             end = datetime.fromtimestamp(end_ms / 1000, UTC).isoformat()
@@ -183,6 +188,7 @@ class RandomFleet:
             body.components[-1].damage = (
                 "a file is missing" if self.controller.now_ms % 7 == 0 else ""
             )
+        body.components.sort(key=lambda each: each.name)
         return ACTUAL_STATE, body
 
     def _link(self) -> tuple[Aspect, Any]:
@@ -236,12 +242,18 @@ class RandomFleet:
             spec.value_limits.add(value="gateway.peers", min=2)
         if chance.random() < 0.5:
             spec.components["agent"].target_version = chance.choice(VERSIONS[1:])
-        domain, subject = chance.choice(DOMAINS), f"policies/{chance.choice(['base', 'extra'])}"
+        if self.controller.now_ms % 3 == 0:
+            spec.strategy.SetInParent()
+        domain, policy = chance.choice(DOMAINS), chance.choice(["base", "extra"])
 
         def decide(proposal: Any) -> None:
-            there = facts_pb2.Existence(exists=chance.random() < 0.9)
-            proposal.write(domain, subject, EXISTENCE, there, principal="user:a")
-            proposal.write(domain, subject, POLICY, spec, principal="user:a")
+            write_policy(
+                proposal,
+                domain,
+                policy,
+                spec if chance.random() < 0.9 else None,
+                principal="user:a",
+            )
 
         self.controller.submit(decide)
 
@@ -273,6 +285,10 @@ def twins(state: State, now_ms: int, unknown: dict[str, int]) -> dict[str, node_
             node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
             effective = effective_state(state, at.home.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
+            versions = target_versions(
+                effective.desired, node.spec.component_type, node.actual_state
+            )
+            fill_target_versions(node, versions)
             fill_trust(node, state, freshness)
             pending_updates(drift).fill(node)
             found[node.id] = node

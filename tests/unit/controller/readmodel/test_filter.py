@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.twin.component_views import viewed_component
 from controller.readmodel.changes import Changes
 from controller.readmodel.column_types import FieldType
 from controller.readmodel.fields import BY_NAME, FIELDS
@@ -96,6 +97,14 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
     if path == "pending_updates":
         backlog = node.connectivity.sync_debt.backlog
         return backlog.version_updates + backlog.config_updates + backlog.policy_updates
+    reported, declared = node.actual_state.components, node.desired_state.components
+    viewed = viewed_component(node.spec.component_type, node.actual_state, declared)
+    if path == "actual_state.components.name":
+        return [each.name for each in reported]
+    if path == "actual_state.components.config_hash":
+        return next((each.config_hash for each in reported if each.name == viewed), "")
+    if path == "desired_state.components.target_version":
+        return declared[viewed].target_version if viewed in declared else ""
     if path == "unknown":
         return node.connectivity.HasField("unreachable_since_time")
     runtime = node.actual_state.runtime

@@ -61,7 +61,8 @@ async def test_only_fitting_nodes_are_counted(at: Snapshot) -> None:
 @pytest.mark.parametrize(
     "field",
     ["domain", "region", "version", "config_hash", "mode", "drift.state", "conflicted", "tags",
-     "labels.site", "spec.labels.site", "component_type", "state", "policy"],
+     "labels.site", "spec.labels.site", "component_type", "state", "policy", "components", "version.agent",
+     "target_version.agent"],
 )  # fmt: skip
 async def test_the_filter_of_a_group_selects_its_nodes(at: Snapshot, field: str) -> None:
     sums = await Grouping(field).sums(at, everything(at), 10)

@@ -12,9 +12,9 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
-from federation.events.aspects import NODE_ATTEMPTS
+from federation.events.aspects import NODE_ASSIGNMENT
 from federation.state.state import Applied
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import assignment_pb2
 from tests.examples import examples
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
@@ -89,27 +89,24 @@ def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_change
     assert {key.subject for each in told for key in each.keys if each is not applied} == changed
 
 
-def test_only_an_attempt_that_goes_on_well_does_not_have_its_node_read_again() -> None:
+def test_only_a_step_that_goes_on_well_does_not_have_its_node_read_again() -> None:
     followed = Followed(seed=1, nodes=1)
     controller, subject = followed.fleet.controller, "nodes/n000"
     while subject not in followed.fleet.homes:
         followed.step()
     followed.live.begin()
     followed.settle()
-    record = facts_pb2.NodeAttempts(count=1)
-    attempt = record.attempts.add(rollout="domains/global/rollouts/r", target="1-a")
-    attempt.layer.state.components["app"].target_version = "9"
-    attempt.begin_time.FromMilliseconds(controller.now_ms)
+    record = NODE_ASSIGNMENT.message(generation=1)
+    step = record.steps.add(source="domains/global/policies/p", revision="1-a")
+    step.start_time.FromMilliseconds(controller.now_ms)
     home = followed.fleet.homes[subject]
     read: list[str] = []
     with followed.live.listen(lambda rows, _: read.extend([state] * len(rows))):
         for state in ("UPDATING", "SOAKING", "SUCCEEDED", "STUCK", "SOAKING", "FAILED"):
-            attempt.state = getattr(facts_pb2, f"ROLLOUT_ATTEMPT_STATE_{state}")
-            if state == "FAILED":
-                attempt.ClearField("layer")
+            step.state = getattr(assignment_pb2, f"STEP_STATE_{state}")
             controller.now_ms += 1000
             controller.submit(
-                lambda p: p.write(home, subject, NODE_ATTEMPTS, record, principal="user:a")
+                lambda p: p.write(home, subject, NODE_ASSIGNMENT, record, principal="user:a")
             )
             assert controller.last_applied is not None
             followed.changes.publish(controller.last_applied)

@@ -59,7 +59,7 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
         (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), Change.MEASUREMENTS, 0),
         (ACTUAL_STATE, report(report_time={"seconds": 2**62}), Change.MEASUREMENTS, 0),
         (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), Change.FACTS, 0),
-        (ACTUAL_STATE, report(config_name="other"), Change.FACTS, 1),
+        (ACTUAL_STATE, report(policy="other"), Change.FACTS, 1),
         (ACTUAL_STATE, OF_A_LATER_RELEASE, Change.FACTS, 1),
     ],
     ids=["measurements", "an invalid time", "link", "another field", "an unknown field"],

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.twin.component_views import value_for
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
@@ -39,7 +40,7 @@ def columns(seed: int, nodes: int) -> tuple[NodeColumns, dict[str, NodeSummary]]
 
 KEYS = {
     "score": lambda s: s.drift_score,
-    "version": lambda s: BY_PRECEDENCE.index(s.release[0]),
+    "version": lambda s: BY_PRECEDENCE.index(value_for(s.release[0])),
     "region": lambda s: s.region,
     "report_time": lambda s: s.unchanged_until_ms,
     "stale_by": lambda s: -s.unchanged_until_ms,

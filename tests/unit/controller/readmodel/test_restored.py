@@ -16,6 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
+from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.history import Histories
 from controller.readmodel import live_columns
@@ -27,7 +28,6 @@ from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
 from controller.readmodel.stored_summary import pack, unpack
-from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -195,9 +195,7 @@ async def test_policy_that_came_while_nothing_ran_has_nodes_compared_again(
 ) -> None:
     await stored(path, fleet)
     spec = policy_pb2.PolicySpec(version="v9", components=app("9.9.9"), enforced=True)
-    fleet.controller.submit(
-        lambda p: p.write(ROOT, "policies/base", POLICY, spec, principal="user:a")
-    )
+    fleet.controller.submit(lambda p: write_policy(p, ROOT, "base", spec, principal="user:a"))
     life = Life(path, fleet.controller)
     await life.begin()
     assert life.live.freshness().pending > 15
@@ -331,14 +329,14 @@ def _distinct() -> list[object]:
     made: list[object] = ["d"]
     for number, name in enumerate(NodeSummary._fields[1:], 1):
         plain = NodeSummary._field_defaults[name]
-        if name in ("tags", "declared", "hardware", "applying_policies", "drift_kinds"):
+        if name in ("tags", "hardware", "applying_policies", "drift_kinds"):
             made.append(("a", name))
-        elif name == "labels":
-            made.append((("k", "v"), ("l", "w")))
+        elif name in ("labels", "declared_versions", "target_versions"):
+            made.append((("k", "v"), ("l", name)))
         elif name == "installed":
             made.append((("a", "1", "sha256:a"), ("b", "2", "")))
         elif name == "release":
-            made.append(("1", "2", "3"))
+            made.append(((("a", "1"),), (("a", "2"),), "3"))
         else:
             made.append(type(plain)(number))
     return made

@@ -25,7 +25,7 @@ def node(chance: random.Random, domain: int) -> NodeSummary:
         release=(chance.choice(VERSIONS), "", ""),
         drift_score=chance.choice((0.0, 0.5, 2.0)),
         lifecycle_state=chance.choice(("ACTIVE", "RETIRED")),
-        effective_version=chance.choice(VERSIONS),
+        governing_policy=chance.choice(VERSIONS),
     )
 
 
@@ -64,16 +64,16 @@ def test_a_group_is_what_its_domains_come_to_after_every_change(seed: int) -> No
 def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: random.Random) -> None:
     """Has many nodes run another version and drift, as a new policy does."""
     changed = [
-        each._replace(drift_score=1.0, effective_version="1.6.0") if chance.random() < 0.5 else each
+        each._replace(drift_score=1.0, governing_policy="1.6.0") if chance.random() < 0.5 else each
         for _, each in held
     ]
     domains = np.array([domain for domain, _ in held], np.int32)
-    spelled = {"effective_version": (*VERSIONS, "1.6.0")}
+    spelled = {"governing_policy": (*VERSIONS, "1.6.0")}
     for by, nodes in ((-1, [each for _, each in held]), (1, changed)):
         values = {
             "drift_score": np.array([each.drift_score for each in nodes]),
-            "effective_version": np.array(
-                [spelled["effective_version"].index(each.effective_version) for each in nodes]
+            "governing_policy": np.array(
+                [spelled["governing_policy"].index(each.governing_policy) for each in nodes]
             ),
         }
         totals.count_many(domains, values, spelled, by, whole=False)
@@ -83,24 +83,24 @@ def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: rand
 def test_groups_of_another_tree_are_forgotten() -> None:
     totals = Totals()
     group = list(DOMAINS)
-    totals.count(2, NodeSummary("2", effective_version="1.4.7"), 1)
-    assert totals.of(group).distributions["effective_version"] == {"1.4.7": 1}
+    totals.count(2, NodeSummary("2", governing_policy="1.4.7"), 1)
+    assert totals.of(group).distributions["governing_policy"] == {"1.4.7": 1}
     totals.forget_groups()
-    totals.count(2, NodeSummary("2", effective_version="1.5.0"), 1)
-    assert totals.of(group).distributions["effective_version"] == {"1.4.7": 1, "1.5.0": 1}
+    totals.count(2, NodeSummary("2", governing_policy="1.5.0"), 1)
+    assert totals.of(group).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
 def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> None:
     totals = Totals()
     first = list(range(MIN_GROUP_SIZE))
     totals.count(MAX_GROUPS + 100, NodeSummary("far"), 1)
-    totals.count(1, NodeSummary("1", effective_version="1.4.7"), 1)
+    totals.count(1, NodeSummary("1", governing_policy="1.4.7"), 1)
     held = totals.of(first).distributions
     for number in range(MAX_GROUPS):
         totals.of([1, 2, *range(10 + number, 10 + number + MIN_GROUP_SIZE)])
-    totals.count(1, NodeSummary("1", effective_version="1.5.0"), 1)
-    assert held["effective_version"] == {"1.4.7": 1}
-    assert totals.of(first).distributions["effective_version"] == {"1.4.7": 1, "1.5.0": 1}
+    totals.count(1, NodeSummary("1", governing_policy="1.5.0"), 1)
+    assert held["governing_policy"] == {"1.4.7": 1}
+    assert totals.of(first).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
 def test_numbers_alone_leave_no_group(monkeypatch: pytest.MonkeyPatch) -> None:

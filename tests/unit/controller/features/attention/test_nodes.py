@@ -39,6 +39,7 @@ from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.revisions.edits import write_policy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
 from controller.fleet.twin.node import find_node
@@ -54,7 +55,6 @@ from federation.events.aspects import (
     LIFECYCLE,
     LINK_STATE,
     PLACEMENT,
-    POLICY,
     RETURN_INCIDENT,
 )
 from federation.events.codec import Write
@@ -107,8 +107,8 @@ class Node:
         self.put(DESIRED_STATE, node_pb2.DesiredState(components=app(version), **fields))
 
     def declare_policy(self, name: str, **spec: Any) -> None:
-        self.put(EXISTENCE, facts_pb2.Existence(exists=True), subject=f"policies/{name}")
-        self.put(POLICY, policy_pb2.PolicySpec(**spec), subject=f"policies/{name}")
+        body = policy_pb2.PolicySpec(**spec)
+        self.root.submit(lambda p: write_policy(p, ROOT, name, body, principal="user:test"))
 
     def limit_certificate_end(self) -> None:
         """Declares that the certificates of gateways must be valid for a day more."""
@@ -263,7 +263,8 @@ def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
     found = node.only(NODE_DRIFT)
     assert found.severity is Severity.HIGH
     assert found.message.endswith(
-        "target_version, configuration.a, configuration.b and 2 more; drift score 13"
+        "components.app.target_version, components.app.configuration.a, components.app.configuration.b "
+        "and 2 more; drift score 13"
     )
     assert found.extent == pytest.approx(13 / 5)
 
@@ -274,7 +275,7 @@ def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: 
     node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
-    assert "desired in target_version; drift" in found.message
+    assert "desired in components.app.target_version; drift" in found.message
     # What the node applied later dates it, but never beyond the report: its clock may be wrong.
     node.report(
         components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9)
@@ -315,7 +316,10 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
     end_ms = notice_ms + ms(LIMITS.waiver_notice_s)
     waivers = [
         drift_pb2.DriftWaiver(field=field, reason="r", any_value=True, expire_time=timestamp(at_ms))
-        for field, at_ms in (("target_version", end_ms), ("configuration", START_MS + 5))
+        for field, at_ms in (
+            ("components.app.target_version", end_ms),
+            ("components.app.configuration", START_MS + 5),
+        )
     ]
     node.put(DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
     assert node.check().conditions == ()
@@ -330,7 +334,7 @@ def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None
     update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
     refused = {"refused": {"version": "6.6", "reason": "it is not signed"}}
     component = {"name": "gateway", "updates": [update], "verification": refused}
-    node.report(reported_version="2.0.0", components=[component])
+    node.report(components=[*running_app("2.0.0"), component])
     (found,) = node.check().conditions
     assert found.message == "was told to install gateway 6.6, and refused: it is not signed"
     node.desire("6.6")
@@ -351,7 +355,7 @@ def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
             "state": f"UPDATE_STATE_{state}",
             "update_time": timestamp(START_MS + HOUR_MS),
         }
-        node.report(reported_version="2.0.0", components=[{"name": "gateway", "updates": [update]}])
+        node.report(components=[*running_app("2.0.0"), {"name": "gateway", "updates": [update]}])
         return [each for each in node.check().conditions if each.kind is UPDATE_FAILED]
 
     node.desire("2.0.1")

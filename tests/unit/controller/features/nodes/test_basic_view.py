@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import Any
 
 import pytest
@@ -10,9 +11,8 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.nodes.basic_view import BASIC_FIELDS, fill_basic
+from controller.features.nodes.basic_view import fill_basic, keep_basic
 from controller.fleet.facts import timestamp
-from controller.fleet.twin.field_masks import apply_read_mask
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
@@ -52,7 +52,12 @@ def values(document: Any) -> Any:
 
 
 def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
-    return [values(MessageToDict(apply_read_mask(BASIC_FIELDS, node))) for node in nodes]
+    copies = [*map(deepcopy, nodes)]
+    for node in copies:
+        keep_basic(node)
+        for spec in node.effective_desired_state.desired_state.components.values():
+            spec.ClearField("configuration")
+    return [values(MessageToDict(node)) for node in copies]
 
 
 @examples(percent=30)

@@ -34,7 +34,8 @@ OK = node_pb2.RUNTIME_HEALTH_OK
 
 def state(version: str = "1.0", **components: str) -> node_pb2.ActualState:
     """A healthy report. Updates are written as "2:SOAKING 1:FAILED": start time and state, the newest first."""
-    made = node_pb2.ActualState(components=running_app(version), runtime={"health": OK})
+    idle = [] if "app" in components else running_app(version)
+    made = node_pb2.ActualState(components=idle, runtime={"health": OK})
     for name, updates in components.items():
         component = made.components.add(name=name, version=version, health=OK)
         for start, word in (each.split(":") for each in updates.split()):

@@ -6,8 +6,9 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.json_format import MessageToDict
 
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import field_rows
 from souverix.v1 import (
@@ -18,6 +19,7 @@ from souverix.v1 import (
     policy_pb2,
 )
 from tests.components import app, running_app
+from tests.unit.controller.features.rollouts.rollout_steps import NAME, edit, start
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, report
 
@@ -32,6 +34,62 @@ async def explain(root: Controller, field: str) -> node_pb2.ExplainNodeResponse:
     request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
     reply: node_pb2.ExplainNodeResponse = await root.stub.ExplainNode(request)
     return reply
+
+
+def declared_version(explanation: history_pb2.Explanation) -> Any:
+    return MessageToDict(explanation.event.document)["components"]["app"]["target_version"]
+
+
+async def test_each_key_of_a_merged_configuration_is_explained(upgraded: Controller) -> None:
+    base, field = "domains/global/policies/base", "components.app.configuration"
+    spec = {"components": app("", {"log": {"level": "info", "files": 3}, "old": 1})}
+    await upgraded.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=spec)
+    )
+    own = {"components": app("", {"site": "lisbon", "log": {"level": "notice"}, "old": None})}
+    await upgraded.stub.UpdateNode(
+        node_pb2.UpdateNodeRequest(node={"name": NODE, "desired_state": own})
+    )
+
+    node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
+    assert node.effective_desired_state.decided_by == {field: NODE, f"{field}.log.files": base}
+    assert (node.drift.drifting_object_count, node.drift.policy_drift.violations) == (3, 1)
+    for key, expected in {
+        "log.level": [(DECIDES, NODE), (OVERRIDDEN, base)],
+        "log": [(DECIDES, NODE), (DECIDES, base)],
+        "site": [(DECIDES, NODE)],
+        "old": [(DECIDES, NODE), (OVERRIDDEN, base)],
+        "absent": [],
+    }.items():
+        chain = (await explain(upgraded, f"{field}.{key}")).chain
+        assert [(each.role, each.event.resource) for each in chain] == expected, key
+
+
+async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(
+    upgraded: Controller,
+) -> None:
+    await start(upgraded)
+    await edit(upgraded, app("3.0"), needs_approval=True)
+    reply = await explain(upgraded, "target_version")
+    assert [each.event.resource for each in reply.chain] == [NAME]
+    assert '"2.0"' in str(reply.chain)
+    assert '"3.0"' not in str(reply)
+    node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
+    assert node.drift.delays[-1].message.endswith("of global/r1 awaits approval")
+
+
+async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(
+    upgraded: Controller,
+) -> None:
+    policy = "domains/left/policies/hidden"
+    record = NODE_ASSIGNMENT.message(pins={policy: "1-a"}, steps=[{"source": policy}])
+    await report(upgraded, record, NODE_ASSIGNMENT)
+    for reply in (
+        await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE)),
+        await upgraded.stub.ListNodeEvents(node_pb2.ListNodeEventsRequest(name=NODE)),
+        await explain(upgraded, "steps"),
+    ):
+        assert "hidden" not in str(reply)
 
 
 async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Controller) -> None:
@@ -63,7 +121,7 @@ async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Co
         (DECIDES, "domains/global/policies/base"),
         (OVERRIDDEN, NODE),
     ]
-    assert above.chain[0].event.document["target_version"] == "2.0.0"
+    assert declared_version(above.chain[0]) == "2.0.0"
     assert above.chain[0].event.principal.startswith("user:")
 
 
@@ -76,8 +134,8 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Co
     chain = (await explain(upgraded, "target_version")).chain
     assert [(s.role, s.event.resource.rpartition("/")[2]) for s in chain] == [
         (DECIDES, "b"),
-        (OVERRIDDEN, "a"),
         (OVERRIDDEN, "z"),
+        (OVERRIDDEN, "a"),
     ]
     assert all("its priority is higher, 1 over 0" in step.note for step in chain)
     change = policy_pb2.UpdatePolicyRequest(
@@ -87,7 +145,7 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Co
     change.update_mask.paths[:] = ["spec.components", "spec.priority"]
     await upgraded.stub.UpdatePolicy(change)
     chain = (await explain(upgraded, "target_version")).chain
-    assert all("it was written later" in step.note for step in chain)
+    assert all("its name sorts later" in step.note for step in chain)
 
 
 async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_for_it(
@@ -109,18 +167,21 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     shown = [str(row[0]) for row in field_rows(node.drift)]
     assert set(shown) == {
-        "target_version", "policy_version", "configuration.stir.mode", 'configuration.stir."a.b"',
-        "configuration.constraints.x", "components.agent.target_version",
-        "components.agent.configuration",
+        "components.app.target_version", "policy_version",
+        "components.app.configuration.stir.mode", 'components.app.configuration.stir."a.b"',
+        "components.app.configuration.constraints.x", "components.agent.target_version",
+        "components.agent.configuration.log",
     }  # fmt: skip
     for field in shown:
         reply = await explain(upgraded, field)
         assert reply.HasField("value"), field
         assert reply.chain, field
-        is_of_component = field.startswith("components.")
-        governed = field if is_of_component else field.partition(".")[0]
+        governed = ".".join(field.split(".")[:3])
         assert reply.chain[0].note.partition(":")[0] in ("", governed)
-    code, info, _ = await refusal(explain(upgraded, 'configuration.stir."a'))
+    for field, value in (("version.agent", "1.4"), ("target_version.agent", "1.5")):
+        assert (await explain(upgraded, field)).value.string_value == value
+    assert "one of agent, app" in (await refusal(explain(upgraded, "target_version")))[2]
+    code, info, _ = await refusal(explain(upgraded, 'components.app.configuration.stir."a'))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 
 
@@ -160,7 +221,7 @@ async def test_of_a_losing_value_the_one_reason_is_told(
 
     await upgraded.replica.journal().submit(decide)
     decides, lost = (await explain(upgraded, "desired_state")).chain
-    assert decides.event.document["target_version"] == "won"
+    assert declared_version(decides) == "won"
     assert lost.role == history_pb2.EXPLANATION_ROLE_LOST
     assert reason in lost.note
 

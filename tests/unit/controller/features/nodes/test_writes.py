@@ -7,7 +7,6 @@ import grpc
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
@@ -119,7 +118,7 @@ async def test_bad_field_is_named(root: Controller) -> None:
         ),
         (
             node_pb2.CreateNodeRequest(
-                desired_state=node_pb2.DesiredState(config_name="x" * 70_000)
+                desired_state=node_pb2.DesiredState(components=app("", {"a": "x" * 70_000}))
             ),
             "desired_state",
         ),
@@ -152,7 +151,7 @@ async def test_update_changes_what_the_mask_names(root: Controller) -> None:
         ("spec.nope", "'spec.nope', which is not a field; the fields of spec are: kind,"),
         ("spec.tags.x", "'spec.tags.x', which is not a field; the fields of tags are: none"),
         ("domain", "'domain', which cannot be changed"),
-        ("desired_state.config_hash", "which the controller computes"),
+        ("desired_state.target_version", "which is read-only"),
     ],
 )
 async def test_a_mask_that_names_what_cannot_be_changed_is_refused_with_its_path(
@@ -203,19 +202,10 @@ async def test_stale_etag_is_refused_and_the_present_one_named(root: Controller)
     assert info.metadata["etag"] == new.node.etag != old.etag
 
 
-async def test_configuration_gets_its_hash(root: Controller) -> None:
-    await create(root)
-    desired = node_pb2.DesiredState(config_name="c1")
-    desired.components["app"].configuration.update({"b": 1, "a": [True, None, "ü"]})
-
-    reply = await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
-    )
-
-    assert reply.node.desired_state.config_hash == configuration_hash(
-        desired.components["app"].configuration
-    )
-    assert reply.node.authority.HasField("last_authoritative_update_time")
+async def test_a_version_without_a_component_is_rejected(root: Controller) -> None:
+    _, info, message = await refusal(create(root, desired_state={"target_version": "2"}))
+    assert info.metadata["field"] == "desired_state.target_version"
+    assert "components.NAME.target_version" in message
 
 
 async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Controller) -> None:
@@ -226,10 +216,10 @@ async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Contro
     node.desired_state.components["app"].configuration.update({"a": 2})
     changed = node_pb2.UpdateNodeRequest(node=node, update_mask=WHOLE)
     node = (await root.stub.UpdateNode(changed)).node
-    expected = configuration_hash(node.desired_state.components["app"].configuration)
-    assert node.desired_state.config_hash == expected
+    assert node.desired_state.components == app("", {"a": 2})
+    assert node.authority.HasField("last_authoritative_update_time")
 
-    node.desired_state.ClearField("configuration")
+    node.desired_state.ClearField("components")
     cleared = node_pb2.UpdateNodeRequest(node=node, update_mask=WHOLE)
     assert not (await root.stub.UpdateNode(cleared)).node.HasField("desired_state")
 
@@ -247,7 +237,8 @@ async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Contr
 
 
 async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
-    declared = node_pb2.DesiredState(components=app("v1"), config_name="c1")
+    declared = node_pb2.DesiredState(components=app("v1"), policy="base")
+    declared.components["db"].target_version = "7"
     declared.components["app"].configuration.update({"b": 1})
     before = (await create(root, desired_state=declared)).desired_state
 
@@ -264,7 +255,7 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
     assert after.desired_state == expected
 
     cleared = (await change(["desired_state.components"])).node.desired_state
-    assert cleared == node_pb2.DesiredState(components=app("v2"), config_name="c1")
+    assert cleared == node_pb2.DesiredState(policy="base")
 
     code, info, _ = await refusal(change())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")

@@ -29,13 +29,13 @@ from souverix.v1 import (
     attention_pb2,
     authority_pb2,
     command_pb2,
+    job_pb2,
     node_pb2,
     observation_pb2,
     policy_pb2,
-    rollout_pb2,
     supply_chain_pb2,
 )
-from tests.components import app, running_app
+from tests.unit.controller.features.rollouts.rollout_steps import start
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     PAYLOAD,
@@ -51,17 +51,19 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
 
-
-def wanting(version: str) -> node_pb2.DesiredState:
-    return node_pb2.DesiredState(components=app(version))
+REMPART = "souverix-rempart"
 
 
-async def create_node(root: Controller, node: str, version: str = "", component: str = "") -> Any:
-    request = node_pb2.CreateNodeRequest(
-        domain="global", node_id=node, spec=node_pb2.NodeSpec(component_type=component)
-    )
+def wanting(version: str, component: str = REMPART) -> node_pb2.DesiredState:
+    return node_pb2.DesiredState(components={component: {"target_version": version}})
+
+
+async def create_node(
+    root: Controller, node: str, version: str = "", component: str = REMPART
+) -> Any:
+    request = node_pb2.CreateNodeRequest(domain="global", node_id=node)
     if version:
-        request.desired_state.CopyFrom(wanting(version))
+        request.desired_state.CopyFrom(wanting(version, component))
     return await root.stub.CreateNode(request)
 
 
@@ -87,12 +89,12 @@ async def test_closed_gate_admits_verified_versions_only(
     unsigned = spec()
     unsigned.version = "1.4.8"
     await create(root, unsigned, "rempart-1-4-8")
-    await create_node(root, "n1", component="souverix-rempart")
+    await create_node(root, "n1")
 
     for version in ("1.4.7", "souverix-rempart-1.4.7"):
         await desire(root, "n1", version)
         effective = await effective_of(root, "n1")
-        assert effective.desired_state.components["app"].target_version == version
+        assert effective.desired_state.components[REMPART].target_version == version
         assert not effective.held_back
     for call, words in (
         (desire(root, "n1", "1.4.8"), "UNSIGNED"),
@@ -107,11 +109,13 @@ async def test_closed_gate_admits_verified_versions_only(
         )
         assert words in message
     policy = policy_pb2.CreatePolicyRequest(
-        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=app("9.9"))
+        domain="global",
+        policy_id="p1",
+        spec=policy_pb2.PolicySpec(components=wanting("9.9").components),
     )
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
-    policy.spec.components["app"].target_version = "1.4.7"
+    policy.spec.components[REMPART].target_version = "1.4.7"
     policy.spec.components["agent"].target_version = "1.4.7"
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
@@ -126,16 +130,20 @@ UNSIGNED = "sha256:" + "6" * 64
 SIGNED = "sha256:" + hashlib.sha256(PAYLOAD).hexdigest()
 
 
-async def command(root: Controller, **apply: Any) -> Any:
-    request = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["n1"]}, action={"apply_config": {"document": {}, **apply}}
-    )
+def applying(component: str = REMPART, **part: Any) -> command_pb2.Action:
+    return command_pb2.Action(apply_config={"components": {component: {"document": {}, **part}}})
+
+
+async def command(root: Controller, **part: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action=applying(**part))
     return await root.stub.IssueCommand(request)
 
 
-async def roll_out(root: Controller, **fields: Any) -> Any:
-    request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=fields)
-    return await root.stub.CreateRollout(request)
+async def create_job(root: Controller, **part: Any) -> Any:
+    request = job_pb2.CreateJobRequest(
+        domain="global", job_id="j", spec={"action": applying(**part)}
+    )
+    return await root.stub.CreateJob(request)
 
 
 async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts(
@@ -144,22 +152,20 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await create(root, spec(enveloped(builder, provenance())))
-    await create_node(root, "n1", component="souverix-rempart")
+    await create_node(root, "n1")
 
     for part in (
         {"target_version": "6.6", "payload_digest": UNSIGNED},
-        {"components": app("6.6")},
+        {"target_version": "6.6"},
         {"target_version": "1.4.7", "payload_digest": UNSIGNED},
         {"payload_digest": UNSIGNED},
     ):
-        for apply in (part, {"components": {"souverix-rempart": part}}):
-            action = {"apply_config": {"document": {}, **apply}}
-            for call in (command(root, **apply), roll_out(root, action=action)):
-                assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED", apply
+        for call in (command, create_job):
+            assert (await refusal(call(root, **part)))[1].reason == "VERSION_NOT_VERIFIED", part
     signed: dict[str, Any] = {"target_version": "1.4.7", "payload_digest": SIGNED}
     for call in (
-        command(root, components={"agent": signed}),
-        roll_out(root, target={"components": {"agent": {"target_version": "6.6"}}}),
+        command(root, component="agent", **signed),
+        start(root, target=wanting("6.6").components),
     ):
         assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED"
     await command(root, **signed)
@@ -172,7 +178,7 @@ async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
 ) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     await create(root, spec(enveloped(builder, provenance())))
-    await create_node(root, "n1", component="souverix-rempart")
+    await create_node(root, "n1")
     _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
     assert "a release with another content" in message
     await command(root, target_version="6.6", payload_digest=UNSIGNED)
@@ -186,7 +192,9 @@ async def test_open_gate_admits_everything(
 ) -> None:
     await verify_controller(root, enforcement=mode)
     await create_node(root, "n1", "9.9")
-    assert (await effective_of(root, "n1")).desired_state.components["app"].target_version == "9.9"
+    assert (await effective_of(root, "n1")).desired_state.components[
+        REMPART
+    ].target_version == "9.9"
 
 
 async def test_version_that_came_by_another_way_is_held_back_where_it_would_govern(
@@ -201,11 +209,11 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
 
     effective = await effective_of(root, "n1")
 
-    assert effective.desired_state.components["app"].target_version == ""
+    assert effective.desired_state.components[REMPART].target_version == ""
     assert not effective.desired_state.components["agent"].target_version
     assert [(h.component, h.version, h.declared_by) for h in effective.held_back] == [
-        ("", "9.9", "nodes/n1"),
         ("agent", "8.8", "nodes/n1"),
+        (REMPART, "9.9", "nodes/n1"),
     ]
     listed = await root.stub.ListNodes(
         node_pb2.ListNodesRequest(domain="global", view=node_pb2.NODE_VIEW_FULL)
@@ -215,13 +223,15 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     declared = spec(enveloped(builder, provenance()))
     declared.version = "9.9"
     await create(root, declared)
-    assert (await effective_of(root, "n1")).desired_state.components["app"].target_version == "9.9"
+    assert (await effective_of(root, "n1")).desired_state.components[
+        REMPART
+    ].target_version == "9.9"
 
     await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     effective = await effective_of(root, "n1")
-    assert effective.desired_state.components["app"].target_version == ""
-    assert "judged anew" in effective.held_back[0].reason or "UNVERIFIABLE" in (
-        effective.held_back[0].reason
+    assert effective.desired_state.components[REMPART].target_version == ""
+    assert "judged anew" in effective.held_back[1].reason or "UNVERIFIABLE" in (
+        effective.held_back[1].reason
     )
 
 
@@ -279,7 +289,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
 
 
 async def run_version(root: Controller, node: str, version: str) -> None:
-    body = node_pb2.ActualState(components=running_app(version))
+    body = node_pb2.ActualState()
     body.components.add(name=spec().component, version=version, digest=spec().digest)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")

@@ -10,13 +10,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
+from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.attempts import State
 from federation.events.aspects import ACTUAL_STATE
 from souverix.client.software import software_of
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2
-from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, attempt, start
+from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start, step_state
 from tests.unit.controller.features.supply.signers import enveloped, provenance, spec, trusted
 from tests.unit.controller.features.supply.supplied import create, verify_controller
 from tests.unit.controller.harness import Controller
@@ -54,9 +54,7 @@ def intact(component: str, **changes: Any) -> node_pb2.ComponentState:
 
 
 async def report(root: Controller, *components: node_pb2.ComponentState) -> None:
-    """The first component is the node's own."""
     body = node_pb2.ActualState(
-        reported_version=components[0].version,
         components=components,
         runtime=node_pb2.RuntimeState(health=node_pb2.RUNTIME_HEALTH_OK),
         report_time=timestamp(time.time_ns() // 1_000_000),
@@ -67,8 +65,10 @@ async def report(root: Controller, *components: node_pb2.ComponentState) -> None
 
 
 async def create_node(root: Controller) -> None:
-    """Creates a node that should have version 2.0 of its own component `app`, and of `modem`."""
-    request = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state=V2)
+    """Creates a node that should have version 2.0 of `app` and `modem`."""
+    request = node_pb2.CreateNodeRequest(
+        domain="global", node_id="n1", desired_state={"components": V2}
+    )
     request.spec.component_type = "app"
     request.desired_state.components["modem"].target_version = "2.0"
     await root.stub.CreateNode(request)
@@ -89,7 +89,7 @@ async def test_each_component_counts_by_what_is_measured(root: Controller, chang
     await create_node(root)
     for component in ("app", "modem"):
         await release(root, component)
-    digest_field = "digest" if changed == "app" else "components.modem.digest"
+    digest_field = f"components.{changed}.digest"
     cases: list[tuple[dict[str, Any], int, list[str], list[str]]] = [
         ({}, VERIFIED, [], []),
         ({"digest": OTHER}, UNVERIFIED, ["other_content"], []),
@@ -189,8 +189,8 @@ async def test_a_rollout_does_not_succeed_with_another_content(root: Controller)
     await add_nodes(root, "n1")
     await report(root, intact("app", digest=OTHER))
     await start(root, target=V2)
-    await until(lambda: attempt(root, "n1") is not None)
+    await until(lambda: step_state(root, "n1") is not None)
     await root.clock.advance(seconds=30)
-    assert attempt(root, "n1") is State.UPDATING
+    assert step_state(root, "n1") is State.UPDATING
     await report(root, intact("app"))
-    await until(lambda: attempt(root, "n1") is State.SUCCEEDED)
+    await until(lambda: step_state(root, "n1") is State.SUCCEEDED)

@@ -13,7 +13,6 @@ from controller.features.supply.payloads import PayloadMethods
 from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
-from tests.components import app
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -125,7 +124,7 @@ async def export(place: Controller, domain: str) -> tuple[bytes, dict[str, int]]
 
 async def desire(place: Controller, caller: Any, domain: str) -> None:
     request = node_pb2.CreateNodeRequest(
-        domain=domain, spec={"component_type": "c"}, desired_state={"components": app("1")}
+        domain=domain, desired_state={"components": {"c": {"target_version": "1"}}}
     )
     await place.stub.CreateNode(request, **caller)
 

@@ -18,10 +18,10 @@ from federation.events.aspects import (
     ARTIFACT,
     EXISTENCE,
     INVENTORY,
-    NODE_ATTEMPTS,
+    JOB,
+    NODE_ASSIGNMENT,
     NODE_SPEC,
     RELEASE_CLAIM,
-    ROLLOUT,
 )
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
@@ -33,11 +33,11 @@ from souverix.v1 import (
     command_pb2,
     conflict_pb2,
     domain_pb2,
+    job_pb2,
     node_pb2,
     observation_pb2,
     payload_pb2,
     policy_pb2,
-    rollout_pb2,
 )
 from tests.components import app
 from tests.unit.controller.harness import Controller
@@ -48,6 +48,7 @@ from tools.lab.waiting import until
 A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
 FOR_EVER = "one release for ever"
 V2 = node_pb2.DesiredState(components=app("2.0"))
+APPLY_V2 = {"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
 
 
 @pytest.fixture
@@ -140,8 +141,8 @@ async def machine(at: Controller, node: str, architecture: str, domain: str = "z
     )
 
 
-def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedConfig:
-    return DesiredStates(at.state).of(domain or node, node)
+def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedComponent:
+    return DesiredStates(at.state).of(domain or node, node).components["app"]
 
 
 async def held_back(at: Controller, node: str) -> str:
@@ -202,7 +203,7 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
     await attention_for(top)
 
 
-@pytest.mark.parametrize("by", ["policy", "rollout"])
+@pytest.mark.parametrize("by", ["policy", "job"])
 async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
     top: Controller, by: str
 ) -> None:
@@ -214,13 +215,13 @@ async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
             node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
         )
         assert sent(top, "za").payload_digest == A
-        await top.write(Key("global", "rollouts/r", EXISTENCE), facts_pb2.Existence(exists=True))
-        spec = rollout_pb2.RolloutSpec(action={"apply_config": {"components": app("2.0")}})
-        await top.write(Key("global", "rollouts/r", ROLLOUT), spec)
-        attempts = facts_pb2.NodeAttempts(count=1)
-        attempts.attempts.add(rollout="domains/global/rollouts/r", command_id="c1")
-        await top.write(Key("za", "nodes/za", NODE_ATTEMPTS), attempts)
-    assert (sent(top, "za").components["app"].target_version, sent(top, "za").payload_digest) == (
+        await top.write(Key("global", "jobs/r", EXISTENCE), facts_pb2.Existence(exists=True))
+        spec = job_pb2.JobSpec(action=APPLY_V2)
+        await top.write(Key("global", "jobs/r", JOB), spec)
+        record = NODE_ASSIGNMENT.message()
+        record.steps.add(source="domains/global/jobs/r", command_id="c1")
+        await top.write(Key("za", "nodes/za", NODE_ASSIGNMENT), record)
+    assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == (
         "2.0",
         "",
     )
@@ -347,11 +348,13 @@ async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
     await create(top, "global/app", release(A))
     issue = command_pb2.IssueCommandRequest(
         targets={"nodes": ["za"]},
-        action={"apply_config": {"document": {}, "target_version": "2.0"}},
+        action=APPLY_V2,
     )
-    apply = DesiredStates(top.state).action_for("za", "za", issue.action).apply_config
+    apply = (
+        DesiredStates(top.state).action_for("za", "za", issue.action).apply_config.components["app"]
+    )
     assert (apply.payload_digest, apply.release.digest) == (A, A)
-    issue.action.apply_config.payload_digest = B
+    issue.action.apply_config.components["app"].payload_digest = B
     assert "another content" in await why(top.stub.IssueCommand(issue))
 
 

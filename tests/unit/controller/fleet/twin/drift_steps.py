@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.revisions.edits import write_policy
+from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.marks import stopped
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import (
@@ -14,11 +16,11 @@ from federation.events.aspects import (
     EXISTENCE,
     NODE_SPEC,
     PLACEMENT,
-    POLICY,
 )
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
 ZONE = "edge-a1"
@@ -49,26 +51,28 @@ def add_node(tree: MemoryController, subject: str, **spec: Any) -> None:
     put(tree, NODE_SPEC, node_pb2.NodeSpec(**spec), subject)
 
 
-def desire(tree: MemoryController, config: dict[str, Any] | None = None, **fields: Any) -> None:
-    body = node_pb2.DesiredState(**fields)
-    if config is not None:
-        body.configuration.SetInParent()
-        body.configuration.update(config)
-        body.config_hash = configuration_hash(body.configuration)
-    put(tree, DESIRED_STATE, body)
+def desire(
+    tree: MemoryController,
+    config: dict[str, Any] | None = None,
+    target_version: str = "",
+    **fields: Any,
+) -> None:
+    """Writes the node's override. `config` and `target_version` are those of the component "app"."""
+    components = app(target_version, config) | fields.pop("components", {})
+    put(tree, DESIRED_STATE, node_pb2.DesiredState(components=components, **fields))
 
 
 def report(
     tree: MemoryController,
     config: dict[str, Any] | None = None,
     subject: str = NODE,
+    reported_version: str = "",
     **fields: Any,
 ) -> None:
+    """Writes a node's report. `config` and `reported_version` are those of the component "app"."""
     body = node_pb2.ActualState(**fields)
-    if config is not None:
-        body.configuration.SetInParent()
-        body.configuration.update(config)
-        body.config_hash = configuration_hash(body.configuration)
+    if reported_version or config is not None:
+        body.components.extend(running_app(reported_version, config))
     put(tree, ACTUAL_STATE, body, subject)
 
 
@@ -77,18 +81,32 @@ def put_policy(
     domain: str,
     policy: str = "base",
     config: dict[str, Any] | None = None,
+    target_version: str = "",
     **spec: Any,
 ) -> None:
-    body = policy_pb2.PolicySpec(**spec)
-    if config is not None:
-        body.configuration.update(config)
+    """Writes a policy. `config` and `target_version` are those of the component "app"."""
+    components = app(target_version, config) | spec.pop("components", {})
+    body = policy_pb2.PolicySpec(components=components, **spec)
+    tree.submit(lambda p: write_policy(p, domain, policy, body, principal="user:a"))
 
-    def decide(p: Any) -> None:
-        existence = facts_pb2.Existence(exists=True)
-        p.write(domain, f"policies/{policy}", EXISTENCE, existence, principal="user:a")
-        p.write(domain, f"policies/{policy}", POLICY, body, principal="user:a")
 
-    tree.submit(decide)
+def stop(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
+    """Pauses or aborts, in `domain`, the current revision of the root's policy "base"."""
+    current = history_of(tree.state, ROOT, "base").current
+    assert current is not None
+    draft = stopped(
+        tree.state,
+        current.rollout,
+        domain,
+        cause="test",
+        abort=abort,
+        reason="n9 failed",
+        principal="user:a",
+        now_ms=tree.now_ms,
+    )
+    assert draft is not None
+    key, body = draft
+    tree.submit(lambda p: p.write(*key, body, principal="user:a"))
 
 
 def waive(tree: MemoryController, *waivers: drift_pb2.DriftWaiver) -> None:

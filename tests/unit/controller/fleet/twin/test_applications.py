@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.rollout.wanted import Report
-from controller.fleet.supply.admission_policy import main_component
+from controller.fleet.assignment.report import Report
 from controller.fleet.supply.applications import compare_updater
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import drift_pb2, node_pb2
 
 
@@ -40,9 +39,5 @@ def test_drift_and_rollouts_agree(
     is_known = compare_updater(actual, component, drift)
     found = f"drift {drift.obstacle}" if drift.severity else "done"
     assert (found if is_known else "unknown").startswith(verdict)
-    wanted = facts_pb2.WantedComponent(name="web", updater=declared)
-    assert Report(actual, "").has([wanted], "") == (verdict == "done")
-
-
-def test_the_only_application_is_not_the_main_component() -> None:
-    assert not main_component(None, report(updater="files"))
+    wanted = assignment_pb2.StepComponent(name="web", updater=declared)
+    assert Report(actual).has([wanted]) == (verdict == "done")

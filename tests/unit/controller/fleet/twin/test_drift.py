@@ -11,11 +11,11 @@ from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS
 from federation.events.aspects import (
     ACTUAL_STATE,
-    NODE_SPEC,
 )
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
+from tests.components import running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.controller.fleet.twin.drift_steps import (
     DRIFTING,
@@ -30,7 +30,6 @@ from tests.unit.controller.fleet.twin.drift_steps import (
     desire,
     drift,
     limit,
-    put,
     put_policy,
     report,
     shown,
@@ -54,7 +53,11 @@ def test_a_node_that_never_reported_is_unknown_not_in_spec(tree: MemoryControlle
     put_policy(tree, ROOT, version="policy-v1")
     found = shown(tree)
     assert (found.state, found.score, found.drifting_object_count) == (UNKNOWN, 0, 0)
-    assert list(found.unknown_fields) == ["target_version", "configuration", "policy_version"]
+    assert list(found.unknown_fields) == [
+        "components.app.target_version",
+        "components.app.configuration",
+        "policy_version",
+    ]
 
 
 def test_a_node_of_which_nothing_is_desired_is_in_spec_once_it_reports(
@@ -68,17 +71,16 @@ def test_a_version_that_is_not_reported_is_unknown(tree: MemoryController) -> No
     desire(tree, target_version="1.0.0")
     report(tree)
     found = shown(tree)
-    assert (found.state, list(found.unknown_fields)) == (UNKNOWN, ["target_version"])
+    assert (found.state, list(found.unknown_fields)) == (UNKNOWN, ["components.app.target_version"])
 
 
 def test_version_drift_names_component_severity_and_impact(tree: MemoryController) -> None:
-    put(tree, NODE_SPEC, node_pb2.NodeSpec(component_type="souverix-rempart"))
     desire(tree, target_version="1.4.7")
     report(tree, reported_version="1.4.6")
     found = shown(tree)
     assert list(found.version_drifts) == [
         drift_pb2.VersionDrift(
-            component="souverix-rempart",
+            component="app",
             desired="1.4.7",
             actual="1.4.6",
             severity=MEDIUM,
@@ -105,7 +107,7 @@ def test_configuration_drift_is_told_field_by_field(tree: MemoryController) -> N
 
 def test_a_configuration_never_applied_is_missing_field_by_field(tree: MemoryController) -> None:
     desire(tree, {"a": 1, "b": 2})
-    report(tree)
+    report(tree, stores_documents=True)
     found = shown(tree)
     assert [d.field for d in found.config_drift.details] == ["a", "b"]
     assert not found.config_drift.details[0].HasField("actual")
@@ -113,7 +115,7 @@ def test_a_configuration_never_applied_is_missing_field_by_field(tree: MemoryCon
 
 def test_details_are_bounded_and_all_are_counted(tree: MemoryController) -> None:
     desire(tree, {f"f{number:04}": number for number in range(MAX_DETAILS + 20)})
-    report(tree)
+    report(tree, {})
     found = shown(tree)
     assert found.config_drift.objects == found.drifting_object_count == MAX_DETAILS + 20
     assert len(found.config_drift.details) == MAX_DETAILS
@@ -201,7 +203,11 @@ def test_a_waived_drift_stands_apart_and_counts_again_when_the_waiver_ends(
 ) -> None:
     desire(tree, {"a": {"b": 1, "c": 1}}, target_version="1.0.0")
     report(tree, {"a": {"b": 2, "c": 2}}, reported_version="0.9.0")
-    waive(tree, waiver(tree, "configuration.a"), waiver(tree, "target_version"))
+    waive(
+        tree,
+        waiver(tree, "components.app.configuration.a"),
+        waiver(tree, "components.app.target_version"),
+    )
     found = shown(tree)
     assert (found.state, found.score, found.drifting_object_count) == (IN_SPEC, 0, 0)
     assert found.waived_objects == 3
@@ -217,7 +223,7 @@ def test_a_waived_drift_stands_apart_and_counts_again_when_the_waiver_ends(
 def test_a_waiver_of_one_value_does_not_accept_another(tree: MemoryController) -> None:
     desire(tree, {"a": 1})
     report(tree, {"a": 2})
-    only = waiver(tree, "configuration.a")
+    only = waiver(tree, "components.app.configuration.a")
     only.any_value = False
     only.accepted_value.number_value = 2
     waive(tree, only)
@@ -229,7 +235,7 @@ def test_a_waiver_of_one_value_does_not_accept_another(tree: MemoryController) -
 def test_a_waived_violation_counts_as_fulfilled(tree: MemoryController) -> None:
     put_policy(tree, ROOT, version="v1", config={"a": 1, "b": 1, "c": 1, "d": 1})
     report(tree, {"a": 1, "b": 1, "c": 2, "d": 2})
-    waive(tree, waiver(tree, "configuration.c"))
+    waive(tree, waiver(tree, "components.app.configuration.c"))
     assert shown(tree).policy_drift.compliance_score == 0.75
 
 
@@ -334,11 +340,8 @@ def test_components_differ_in_version_and_configuration(tree: MemoryController) 
 
     found = shown(tree)
 
-    version, configuration = found.component_drifts
-    assert (version.field, version.desired, version.actual, version.severity, version.impact) == (
-        "components.agent.target_version", "1.5.0", "1.4.0", MEDIUM, "missing_minor_release",
-    )  # fmt: skip
-    assert (configuration.field, configuration.actual) == ("components.agent.configuration", "")
+    assert [(e.component, e.actual) for e in found.version_drifts] == [("agent", "1.4.0")]
+    assert [(e.component, e.field) for e in found.config_drift.details] == [("agent", "log")]
     assert (found.policy_drift.violations, found.policy_drift.compliance_score) == (2, 0)
 
     digest = configuration_hash(agent("", log="debug")["agent"].configuration)
@@ -358,6 +361,24 @@ def test_a_component_that_the_node_does_not_report_is_unknown(tree: MemoryContro
         report(tree, reported_version="2.0")
 
 
+def test_a_policy_with_only_a_version_applies_where_the_component_exists(
+    tree: MemoryController,
+) -> None:
+    put_policy(tree, ZONE, components=agent("1.5.0"))
+    report(tree, reported_version="2.0")
+    assert drift(tree).state == IN_SPEC
+    report(tree, components=[{"name": "agent"}])
+    assert drift(tree).state == UNKNOWN
+
+
+def test_a_withdrawn_configuration_drifts_until_it_is_gone(tree: MemoryController) -> None:
+    put_policy(tree, ROOT, target_version="1.0")
+    report(tree, components=running_app("1.0", {"a": 1}, configuration_was_declared=True))
+    assert [each.field for each in drift(tree).objects] == ["components.app.configuration.a"]
+    report(tree, components=running_app("1.0", {}, configuration_was_declared=True))
+    assert drift(tree).state == IN_SPEC
+
+
 def test_a_waiver_accepts_the_version_of_a_component(tree: MemoryController) -> None:
     desire(tree, components=agent("1.5.0"))
     report(tree, components=[node_pb2.ComponentState(name="agent", version="1.4.0")])
@@ -366,4 +387,4 @@ def test_a_waiver_accepts_the_version_of_a_component(tree: MemoryController) -> 
     found = shown(tree)
 
     assert (found.state, found.waived_objects) == (IN_SPEC, 1)
-    assert found.waived[0].component.actual == "1.4.0"
+    assert found.waived[0].version.actual == "1.4.0"

@@ -15,6 +15,7 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
+from tests.components import running_app
 from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
 
 NODE = "nodes/n1"
@@ -79,7 +80,7 @@ def test_what_a_node_reported_holds_until_its_last_contact(
 ) -> None:
     root = root_controller()
     create(root, "global")
-    report = node_pb2.ActualState(reported_version="v1")
+    report = node_pb2.ActualState(components=running_app("v1"))
     report.runtime.uptime.seconds = 100
     root.submit(lambda p: p.write("global", NODE, ACTUAL_STATE, report, principal="node:n1"))
     if mode is not None:
@@ -100,7 +101,7 @@ def test_etag_follows_what_clients_write_and_not_what_nodes_report() -> None:
     create(root, "global")
     first = node_etag(root.state, "global", NODE)
 
-    report = node_pb2.ActualState(reported_version="v1")
+    report = node_pb2.ActualState(components=running_app("v1"))
     root.submit(lambda p: p.write("global", NODE, ACTUAL_STATE, report, principal="node:n1"))
     assert node_etag(root.state, "global", NODE) == first
 

@@ -1,0 +1,204 @@
+"""Policies that need attention: aborted revisions, lost edits, restored secrets and obsolete zone patches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.fleet.attention.rules import Severity
+from controller.fleet.declared_secrets import secrets_of
+from controller.fleet.facts import Facts, authority_in, is_retired, some_of, state_of
+from controller.fleet.revisions.history import (
+    REVISION_ASPECTS,
+    PolicyHistory,
+    histories_along,
+    history_of,
+)
+from controller.fleet.twin.domain_rules import path_to
+from controller.fleet.twin.effective import (
+    PolicyAt,
+    declared_in,
+    effective_state_by,
+    policies_at,
+    versions_in,
+)
+from federation.events.aspects import DOMAIN_SPEC
+from federation.state.state import Applied
+from souverix.v1 import attention_pb2
+from souverix.versions import is_downgrade
+
+#: How many secrets a message names.
+NAMED_SECRETS: Final = 3
+
+POLICY_DEGRADED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_POLICY_DEGRADED,
+    weight=12,
+    title="The rollout of policy {id} was aborted",
+    group="{count} policies of {domain} have an aborted rollout",
+    group_step="get rollouts --domain {domain}",
+)
+POLICY_EDIT_LOST = AttentionKind(
+    attention_pb2.ATTENTION_KIND_POLICY_EDIT_LOST,
+    weight=10,
+    title="An edit of policy {id} lost a conflict",
+    group="{count} policies of {domain} have an edit that lost a conflict",
+    group_step="get policies --domain {domain}",
+)
+SECRET_RESTORED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_SECRET_RESTORED,
+    weight=15,
+    title="Policy {id} has restored a replaced secret",
+    group="{count} policies of {domain} have restored a replaced secret",
+    group_step="get policies --domain {domain}",
+)
+ZONE_PATCH_OBSOLETE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ZONE_PATCH_OBSOLETE,
+    weight=3,
+    title="The inherited version has caught up with policy {id}",
+    group="The inherited version has caught up with {count} policies of {domain}",
+    group_step="get policies --domain {domain}",
+)
+
+
+class Policies(Tracker):
+    """Checks policies, including deleted ones. Its sources are "{domain}/{policy}"."""
+
+    def touched(self, applied: Applied) -> Iterable[str]:
+        """See `Tracker.touched`. A zone can abort an inherited policy, and a zone patch depends on inherited ones."""
+        if applied.authority_changed:
+            return self.everything()
+        changed = {key.domain for key in applied.of(*REVISION_ASPECTS, DOMAIN_SPEC)}
+        tree = authority_in(self.facts)
+        related = ((*path_to(self.facts, each), *tree.subtree_of(each)) for each in changed)
+        return self._policies_in(set[str]().union(*related))
+
+    def everything(self) -> Iterable[str]:
+        """See `Tracker.everything`."""
+        return self._policies_in(authority_in(self.facts).records)
+
+    def _policies_in(self, domains: Iterable[str]) -> list[str]:
+        subjects_of = state_of(self.facts).subjects_of
+        return [
+            f"{d}/{each.partition('/')[2]}" for d in domains for each in subjects_of(d, "policies")
+        ]
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """See `Tracker.evaluate`."""
+        facts, (owner, _, policy) = self.facts, source.partition("/")
+        if is_retired(facts, owner):
+            return CheckResult()
+        # A disconnected zone knows about its own abort before the policy's domain does.
+        is_inherited = owner in path_to(facts, context.own_domain)
+        history = history_of(facts, owner, policy, context.own_domain if is_inherited else owner)
+        conditions = (
+            *_check_degraded(history),
+            *_check_lost_edit(history),
+            *_check_restored_secrets(history),
+            *_check_zone_patch(facts, history),
+        )
+        return CheckResult(conditions)
+
+
+def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
+    current, stable = history.current, history.stable
+    if current is not None and current.is_aborted:
+        outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
+        message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
+        since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
+        yield _condition(
+            POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
+        )
+
+
+def _check_lost_edit(history: PolicyHistory) -> Iterator[Condition]:
+    if loser := next((each for each in history.revisions if each.is_loser), None):
+        message = (
+            f"revision {loser.id} by {loser.record.author} lost against a concurrent edit; "
+            "repeat the change if it is still needed"
+        )
+        yield _condition(
+            POLICY_EDIT_LOST, history, Severity.MEDIUM, loser.time_ms, message, "rollout history"
+        )
+
+
+def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
+    """Finds secrets in the target that a retained revision had replaced. An undo, a revert or an abort can do this."""
+    if history.current is None or history.target is None:
+        return
+    if not (delivered := set(secrets_of(history.target.spec))):
+        return
+    seen: set[tuple[str, str]] = set()
+    restored: set[str] = set()
+    since_ms = 0
+    for revision in reversed(history.revisions):
+        if revision.is_approved and not revision.is_loser:
+            secrets = set(secrets_of(revision.spec))
+            if replaced := dict(seen - secrets).keys() & dict(secrets).keys():
+                restored |= replaced
+                since_ms = revision.time_ms
+            seen |= secrets & delivered
+    if restored:
+        message = (
+            f"revision {history.target.id} delivers an earlier value of {some_of(sorted(restored), NAMED_SECRETS)}; "
+            "set a new value if the earlier one must no longer be used"
+        )
+        yield _condition(
+            SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history"
+        )
+
+
+def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
+    """Finds a policy that declares only versions, all of which the inherited stable revisions have since reached."""
+    spec, current = history.spec, history.current
+    if (
+        spec is None
+        or current is None
+        or spec.enforced
+        or spec.value_limits
+        or spec.HasField("drift_rules")
+    ):
+        return
+    versions = versions_in(spec)
+    if not versions or len(versions) != len(declared_in(spec)):
+        return
+    others = policies_at(
+        (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
+    )
+    since_ms = 0
+    for field, version in versions.items():
+        declaring = [each for each in others if field in versions_in(each.spec)]
+        inherited_ms = max((e.time_ms for e in declaring if e.domain != history.owner), default=0)
+        # A policy that was written after the inherited ones holds its nodes back on purpose.
+        if inherited_ms <= current.time_ms:
+            return
+        uncovered = _versions_for(declaring, spec.tags, field.component)
+        if not all(each == version or is_downgrade(each, version) for each in uncovered):
+            return
+        since_ms = max(since_ms, inherited_ms)
+    patched = ", ".join(f"{field.component} {version}" for field, version in versions.items())
+    message = f"the inherited policies now provide at least {patched}; delete this policy to follow them again"
+    yield _condition(ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy")
+
+
+def _versions_for(
+    policies: Sequence[PolicyAt], tags: Iterable[str], component: str
+) -> Iterator[str]:
+    """Yields the version that `policies` give a node with `tags` and the tags of each policy in turn."""
+    for policy in policies:
+        node_tags = {*tags, *policy.spec.tags}
+        merged = effective_state_by([e for e in policies if node_tags.issuperset(e.spec.tags)])
+        yield merged.desired.components[component].target_version
+
+
+def _condition(
+    kind: AttentionKind,
+    history: PolicyHistory,
+    severity: Severity,
+    since_ms: int,
+    message: str,
+    command: str,
+) -> Condition:
+    step = f"souverixctl {command} {history.owner}/{history.policy}"
+    return Condition(kind, history.owner, history.subject, severity, since_ms, message, step)

@@ -1,0 +1,157 @@
+"""Compares a node's reported components with their specs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from controller.fleet.assignment.guard import is_configuration_withdrawn
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.applications import compare_updater
+from controller.fleet.supply.config_files import FILES_FIELD, compare_files
+from controller.fleet.supply.installed import installed_in
+from controller.fleet.twin.configuration_drift import (
+    DIFFERS_SEVERITY,
+    ComparisonRules,
+    FieldDifference,
+    Leaf,
+    compare_fields,
+    configuration_hash,
+    fields_of,
+)
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.twin.effective import GovernedField
+from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
+from souverix.v1 import drift_pb2, node_pb2
+
+_KINDS: Final = {
+    VERSION_FIELD: "software",
+    UPDATER_FIELD: "software",
+    CONFIGURATION_FIELD: "configuration",
+    FILES_FIELD: "configuration",
+}
+
+
+class DriftObject(NamedTuple):
+    """One difference between desired and reported state."""
+
+    #: The name that waivers use, such as "components.sip.configuration.stir.mode" or "measured.sip.sessions".
+    field: str
+    actual: Leaf
+    detail: (
+        drift_pb2.VersionDrift
+        | FieldDifference
+        | drift_pb2.PolicyDrift
+        | drift_pb2.ValueDrift
+        | drift_pb2.ComponentDrift
+    )
+    #: The component field that contains the difference. Empty for a policy or a measured value.
+    governed: GovernedField = GovernedField("")
+    #: False: the node reports what it is assigned, and has not been assigned the desired value.
+    is_assigned: bool = True
+
+    @property
+    def severity(self) -> drift_pb2.DriftSeverity:
+        """How serious the difference is."""
+        return self.detail.severity
+
+    @property
+    def kind(self) -> str:
+        """What differs, as in `DomainSummary.drift_kinds`."""
+        if self.governed.component:
+            return _KINDS[self.governed.name]
+        return "policy" if isinstance(self.detail, drift_pb2.PolicyDrift) else "limits"
+
+
+class ComponentComparison:
+    """The comparison of `specs` with `actual`, the report of a node that is in `domain` and has `labels`."""
+
+    def __init__(
+        self,
+        specs: Mapping[str, node_pb2.ComponentSpec],
+        actual: node_pb2.ActualState,
+        *,
+        labels: Mapping[str, str],
+        rules: ComparisonRules,
+        supply_policy: AdmissionPolicy,
+        domain: str,
+    ) -> None:
+        self._actual, self._labels, self._rules = actual, labels, rules
+        self._supply_policy, self._domain = supply_policy, domain
+        self.differences: list[DriftObject] = []
+        #: The fields that should be compared, including the unknown ones.
+        self.fields: list[GovernedField] = []
+        #: The fields that the node has not reported.
+        self.unknown: list[GovernedField] = []
+        reported = {each.name: each for each in actual.components}
+        for name, spec in sorted(specs.items()):
+            state = reported.get(name) or node_pb2.ComponentState(name=name)
+            if spec.target_version:
+                self._compare_version(spec.target_version, state)
+            if spec.HasField("configuration") or is_configuration_withdrawn(spec, state):
+                self._compare_configuration(spec, state)
+            if spec.updater:
+                self._compare_updater(spec.updater, state)
+            self._compare_files(spec, state)
+
+    def _add_field(self, name: str, state: node_pb2.ComponentState) -> GovernedField:
+        self.fields.append(GovernedField(name, state.name))
+        return self.fields[-1]
+
+    def _compare_version(self, version: str, state: node_pb2.ComponentState) -> None:
+        field = self._add_field(VERSION_FIELD, state)
+        if not state.version:
+            self.unknown.append(field)
+            return
+        found = software_difference(self._supply_policy, self._domain, version, installed_in(state))
+        if found.is_content_unknown:
+            self.unknown.append(GovernedField(DIGEST_FIELD, state.name))
+        elif found.severity:
+            drift = drift_pb2.VersionDrift(
+                component=state.name,
+                desired=version,
+                actual=state.version,
+                severity=found.severity,
+                impact=found.impact,
+            )
+            self.differences.append(DriftObject(str(field), found.actual, drift, field))
+
+    def _compare_configuration(
+        self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
+    ) -> None:
+        field = self._add_field(CONFIGURATION_FIELD, state)
+        desired_hash = configuration_hash(spec.configuration)
+        if state.config_hash == desired_hash:
+            return
+        # The agent omits documents if its report would be too large.
+        if state.config_hash and not state.HasField("configuration"):
+            drift = drift_pb2.ComponentDrift(
+                field=str(field),
+                desired=desired_hash,
+                actual=state.config_hash,
+                severity=DIFFERS_SEVERITY,
+            )
+            self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
+        elif state.version or state.HasField("configuration") or self._actual.stores_documents:
+            desired, found = fields_of(spec.configuration), fields_of(state.configuration)
+            self.differences += (
+                DriftObject(f"{field}.{each.field}", each.actual, each, field)
+                for each in compare_fields(desired, found, self._rules)
+            )
+        else:
+            self.unknown.append(field)
+
+    def _compare_updater(self, updater: str, state: node_pb2.ComponentState) -> None:
+        field = self._add_field(UPDATER_FIELD, state)
+        drift = drift_pb2.ComponentDrift(field=str(field), desired=updater)
+        if not compare_updater(self._actual, state, drift):
+            self.unknown.append(field)
+        elif drift.severity:
+            self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
+
+    def _compare_files(self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState) -> None:
+        drift = compare_files(self._supply_policy, self._domain, spec, state, self._labels)
+        if drift is not None:
+            field = self._add_field(FILES_FIELD, state)
+            if drift.impact:
+                self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
