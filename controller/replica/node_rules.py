@@ -13,7 +13,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, forwarded_from, home_of, is_retired, timestamp
-from controller.fleet.twin.field_masks import apply_update_mask, changes_field
+from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import accept_desired_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
@@ -187,9 +187,6 @@ def declare_desired(
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, current, change)
-    # The hash always belongs to its configuration, whatever the mask says.
-    hashed = change if changes_field(mask, change, "configuration") else current
-    desired.config_hash = hashed.config_hash
     accept_desired_state(desired)
     context.write(domain, subject, DESIRED_STATE, desired)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, subject_check
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import exists
+from controller.fleet.facts import is_retired
+from controller.fleet.rollout.runs import run_of
 from federation.events.aspects import ROLLOUT_RUN
-from souverix.v1 import attention_pb2, rollout_pb2
+from souverix.v1 import attention_pb2
 
 ROLLOUT_HELD = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROLLOUT_HELD,
@@ -18,33 +19,30 @@ ROLLOUT_HELD = AttentionKind(
 )
 
 
-@subject_check("rollouts")
+@subject_check("runs")
 def check_rollout(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Finds a rollout that waits for a person, or for nodes that are away. A person who pauses it without a reason
-    needs no reminder, and an aborted one needs nobody.
-    """
-    facts = context.facts
-    run = ROLLOUT_RUN.read(facts, domain, subject)
-    if run is None or not exists(facts, domain, subject) or not run.reason:
+    """Finds a rollout whose owner has recorded that it cannot proceed without a user."""
+    facts, run = context.facts, run_of(domain, subject)
+    if run is None or not run.is_owner or is_retired(facts, domain):
         return CheckResult()
-    if run.state == rollout_pb2.ROLLOUT_STATE_ABORTED:
+    record = ROLLOUT_RUN.read(facts, domain, subject)
+    if record is None or not record.is_stalled:
         return CheckResult()
-    is_progressing = any(wave.ready or wave.updating or wave.soaking for wave in run.waves)
-    if run.state == rollout_pb2.ROLLOUT_STATE_RUNNING and is_progressing:
-        return CheckResult()
-    cause, verb = "the rollout does not continue", "status"
-    has_failures = any(wave.failed or wave.stuck or wave.silent for wave in run.waves)
-    if run.state == rollout_pb2.ROLLOUT_STATE_PAUSED and has_failures:
-        verb = "explain"
-        if run.reached_tail:
-            cause = "the rollout had passed all waves, but now it is paused and has failed nodes"
+    has_failures = any(wave.failed or wave.stuck or wave.silent for wave in record.waves)
+    verb = "explain" if has_failures else "status"
     condition = Condition(
         ROLLOUT_HELD,
         domain,
-        subject,
+        run.subject,
         Severity.MEDIUM,
-        run.state_time.ToMilliseconds(),
-        f"{cause}: {run.reason}",
-        f"souverixctl rollout {verb} {domain}/{subject.partition('/')[2]}",
+        record.state_time.ToMilliseconds(),
+        f"the rollout does not continue: {record.reason}",
+        f"souverixctl rollout {verb} {run.name if run.is_job else f'{domain}/{run.id}'}",
     )
     return CheckResult((condition,))
+
+
+@subject_check("jobruns")
+def check_job(context: CheckContext, domain: str, subject: str) -> CheckResult:
+    """Like `check_rollout`, for a job."""
+    return check_rollout.evaluate(context, domain, subject)
