@@ -13,7 +13,13 @@ from typing import Any
 
 import click
 
-from souverix.cli.documents import Encrypt, read_configuration, read_secret, split_assignment
+from souverix.cli.documents import (
+    Encrypt,
+    edit_configuration,
+    read_configuration,
+    read_secret,
+    split_assignment,
+)
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
@@ -79,8 +85,6 @@ declaration_options = combined(
 #: The field of `ComponentSpec` that each NAME=VALUE option sets.
 COMPONENT_FIELDS = {"versions": "target_version", "updaters": "updater"}
 
-_PARAMETERS = (*COMPONENT_FIELDS, "config_files", "assignments", "secrets", "unset_keys")
-
 
 @dataclass
 class _Edit:
@@ -92,50 +96,58 @@ class _Edit:
     secrets: list[tuple[str, str]] = field(default_factory=list)
     unset_keys: list[str] = field(default_factory=list)
 
-    def apply_to(self, component: node_pb2.ComponentSpec, encrypt: Encrypt) -> None:
-        for name, value in self.fields.items():
-            setattr(component, name, value)
-        document = read_configuration(
-            self.config_file,
-            self.assignments,
-            component.configuration,
-            self.secrets,
-            encrypt,
-            self.unset_keys,
-        )
-        if document is not None:
-            component.configuration.CopyFrom(document)
 
+class ComponentEdits:
+    """The component options of one command line. The instance is false if none was given.
 
-def changes_components(option_values: Mapping[str, Any]) -> bool:
-    """Returns whether any option that edits a component was given."""
-    return any(map(option_values.get, _PARAMETERS))
-
-
-def edit_components(
-    spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
-    option_values: Mapping[str, Any],
-    encrypt: Encrypt,
-    find_components: Callable[[], Collection[str]],
-) -> None:
-    """Applies the options to the components of `spec`, and drops those that no longer declare anything.
-
-    `find_components` returns the components that a value without a name could refer to. It is called only if there is
-    such a value. Raises `BadInput` and `FilesUnusable`.
+    `encrypt` encrypts secret values. Raises `BadInput` and `FilesUnusable`.
     """
-    edits = _parse(option_values, default_name="")
-    if "" in edits:
-        edits = _parse(option_values, _only_component({*find_components(), *edits} - {""}))
-    for name, edit in edits.items():
-        component = spec.components[name]
-        if edit.unset_keys and not (edit.config_file or component.HasField("configuration")):
+
+    def __init__(self, option_values: Mapping[str, Any], encrypt: Encrypt) -> None:
+        self._option_values, self._encrypt = option_values, encrypt
+        self._edits = _parse(option_values, default_name="")
+        # A write may be retried, and stdin or a pipe can be read only once.
+        self._files = {
+            path: read_configuration(path, encrypt)
+            for edit in self._edits.values()
+            if (path := edit.config_file) is not None
+        }
+
+    def __bool__(self) -> bool:
+        return bool(self._edits)
+
+    def apply_to(
+        self,
+        spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
+        find_components: Callable[[], Collection[str]],
+    ) -> None:
+        """Edits the components of `spec`, and drops those that no longer declare anything.
+
+        `find_components` returns the components that a value without a name could refer to. It is called only if there
+        is such a value. Raises `BadInput`.
+        """
+        edits = self._edits
+        if "" in edits:
+            name = _only_component({*find_components(), *edits} - {""})
+            edits = _parse(self._option_values, default_name=name)
+        for name, edit in edits.items():
+            self._apply(edit, name, spec.components[name])
+            if not spec.components[name].ByteSize():
+                del spec.components[name]
+
+    def _apply(self, edit: _Edit, name: str, component: node_pb2.ComponentSpec) -> None:
+        for field_name, value in edit.fields.items():
+            setattr(component, field_name, value)
+        if edit.config_file is not None:
+            component.configuration.CopyFrom(self._files[edit.config_file])
+        if edit.unset_keys and not component.HasField("configuration"):
             raise BadInput(
                 f"cannot unset {edit.unset_keys[0]}: no configuration of {name} is declared here",
                 f"check the name; to remove an inherited value, use --config {name}:{edit.unset_keys[0]}=null",
             )
-        edit.apply_to(component, encrypt)
-        if not component.ByteSize():
-            del spec.components[name]
+        edit_configuration(
+            component.configuration, edit.assignments, edit.secrets, self._encrypt, edit.unset_keys
+        )
 
 
 def reported_components(session: Session, **selection: Any) -> set[str]:
@@ -169,7 +181,7 @@ def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Ed
         edit.fields["target_version"] = version
     for name, updater in map(split_assignment, option_values.get("updaters", ())):
         edits[name].fields["updater"] = updater
-    for text in option_values["config_files"]:
+    for text in option_values.get("config_files", ()):
         edit, path = split(text, "=")
         if edit.config_file is not None:
             raise BadInput(
@@ -177,10 +189,10 @@ def _parse(option_values: Mapping[str, Any], default_name: str) -> dict[str, _Ed
                 "give one --config-file NAME=FILE per component",
             )
         edit.config_file = path
-    for text in option_values["assignments"]:
+    for text in option_values.get("assignments", ()):
         edit, assignment = split(text, ":")
         edit.assignments.append(assignment)
-    for text, secret in option_values["secrets"]:
+    for text, secret in option_values.get("secrets", ()):
         edit, key = split(text, ":")
         edit.secrets.append((key, secret))
     for text in option_values.get("unset_keys", ()):

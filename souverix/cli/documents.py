@@ -53,26 +53,21 @@ def split_assignment(text: str) -> tuple[str, str]:
     return key.strip(), value
 
 
-def read_configuration(
-    config_file: str | None,
+def read_configuration(path: str, encrypt: Encrypt = refuse_secret) -> Struct:
+    """Returns the configuration in a file, with its secret values encrypted. Raises `BadInput` and `FilesUnusable`."""
+    struct = Struct()
+    parse_into(read_document(path, encrypt), struct, path)
+    return struct
+
+
+def edit_configuration(
+    struct: Struct,
     assignments: Sequence[str],
-    present: Struct | None = None,
     secrets: Sequence[tuple[str, str]] = (),
     encrypt: Encrypt = refuse_secret,
     unset_keys: Sequence[str] = (),
-) -> Struct | None:
-    """Returns the document from the file, or else a copy of the present one, without `unset_keys`, with the
-    assignments applied and the secret values encrypted.
-
-    Returns None if none of these options was given. Raises BadInput and FilesUnusable.
-    """
-    if config_file is None and not (assignments or secrets or unset_keys):
-        return None
-    struct = Struct()
-    if config_file is not None:
-        parse_into(read_document(config_file, encrypt), struct, config_file)
-    elif present is not None:
-        struct.CopyFrom(present)
+) -> None:
+    """Removes `unset_keys`, then sets the KEY=VALUE `assignments` and the encrypted `secrets`. Raises `BadInput`."""
     for key in unset_keys:
         _unset(struct, key.split("."))
     values: list[tuple[str, Any]] = []
@@ -91,7 +86,6 @@ def read_configuration(
                 raise BadInput(f"{key}: {parent} is a single value and has no fields")
             parent_struct = parent_struct.get_or_create_struct(parent)
         parse_into({last: value}, parent_struct, f"the value of {key}", merge=True)
-    return struct
 
 
 def _unset(document: Struct, names: Sequence[str]) -> None:

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.component_options import changes_components, edit_components, reported_components
+from souverix.cli.component_options import ComponentEdits, reported_components
 from souverix.cli.confirmation import FEW_NODES, Subtree, any_of, confirm, dry_run, yes_option
 from souverix.cli.documents import Encrypt, read_resource, refuse_secret
 from souverix.cli.kinds import KINDS, RESOURCES
@@ -334,13 +334,11 @@ class Resource:
             encrypt = _encryption(session, name, option_values)
         resource = self.message(name=name, spec=from_file.spec)
         fill(resource.spec, option_values)
-        if changes_components(option_values):
-            self._edit_components(session, resource, option_values, encrypt)
+        if edits := ComponentEdits(option_values, encrypt):
+            self._edit_components(session, resource, edits)
         return resource
 
-    def _edit_components(
-        self, session: Session, resource: Any, option_values: Mapping[str, Any], encrypt: Encrypt
-    ) -> None:
+    def _edit_components(self, session: Session, resource: Any, edits: ComponentEdits) -> None:
         """Applies the component options. An omitted name is looked up in the spec, or else on the selected nodes."""
         spec, impact = resource.spec, self.node_impact
 
@@ -352,7 +350,7 @@ class Resource:
                 filter=impact.node_filter(spec) if impact else "",
             )
 
-        edit_components(spec, option_values, encrypt, find_components)
+        edits.apply_to(spec, find_components)
 
     def add_set(self, example: str, about: str = "") -> None:
         """Adds `set KIND NAME`. `about` is added to its help."""
@@ -375,16 +373,17 @@ class Resource:
                     getattr(changed, field).CopyFrom(getattr(from_file, field))
                 etag = etag or from_file.etag
             changed.etag = etag or ""
+            edits = ComponentEdits(given, encrypt)
 
             def write() -> Any:
-                if changes_components(given) and not file:
+                if edits and not file:
                     _, current = self.fetch(session, name)
                     changed.spec.CopyFrom(current.spec)
                     changed.etag = etag or current.etag
                 set_paths = fill(changed.spec, given)
                 set_paths += unset(changed.spec, given["unset"], set_paths)
-                if changes_components(given):
-                    self._edit_components(session, changed, given, encrypt)
+                if edits:
+                    self._edit_components(session, changed, edits)
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput(

@@ -14,10 +14,10 @@ from pathlib import Path
 from controller.config.file import load_config
 from controller.eventlog.port import Head, LeadershipLease, Log
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.fleet.revisions.edits import write_policy
 from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptStore
-from federation.events.aspects import EXISTENCE, POLICY
 from federation.events.clock import HybridClock
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Identity
@@ -25,7 +25,7 @@ from federation.state.state import State
 from federation.state.table import Aspects
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2
 from tools.benchmarks.fleet import NodeFacts, policies, region_of
@@ -93,10 +93,7 @@ class FleetLogWriter:
         proposal = self._proposal()
         domain = self._identity.domain
         for policy, spec in policies():
-            there = facts_pb2.Existence(exists=True)
-            subject = f"policies/{policy}"
-            proposal.write(domain, subject, EXISTENCE, there, principal=_OPERATOR)
-            proposal.write(domain, subject, POLICY, spec, principal=_OPERATOR)
+            write_policy(proposal, domain, policy, spec, principal=_OPERATOR)
         await self._append(proposal)
 
     async def write(self, nodes: Sequence[NodeFacts]) -> None:

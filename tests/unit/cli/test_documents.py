@@ -11,6 +11,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from souverix.cli.documents import (
     MAX_INPUT_BYTES,
+    edit_configuration,
     parse_into,
     read_configuration,
     read_document,
@@ -28,9 +29,14 @@ def written(path: Path, text: str) -> str:
     return str(path)
 
 
+def edited(assignments: list[str], present: Struct | None = None) -> Struct:
+    document = present or Struct()
+    edit_configuration(document, assignments)
+    return document
+
+
 def test_assignments_build_a_nested_document() -> None:
-    document = read_configuration(None, ["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
-    assert document is not None
+    document = edited(["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
     assert MessageToDict(document) == {
         "stir": {"mode": "enforce", "level": 3.0},
         "on": True,
@@ -41,23 +47,13 @@ def test_assignments_build_a_nested_document() -> None:
 def test_assignments_change_the_present_document_and_keep_the_rest() -> None:
     present = Struct()
     present.update({"stir": {"mode": "observe", "level": 3}})
-    document = read_configuration(None, ["stir.mode=enforce"], present)
-    assert document is not None
+    document = edited(["stir.mode=enforce"], present)
     assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}}
-    assert MessageToDict(present)["stir"]["mode"] == "observe"
 
 
-def test_a_file_replaces_the_present_document(tmp_path: Path) -> None:
-    present = Struct()
-    present.update({"old": 1})
-    file = written(tmp_path / "c.yaml", "new: 2026-02-27\n")
-    document = read_configuration(file, ["more=1"], present)
-    assert document is not None
-    assert MessageToDict(document) == {"new": "2026-02-27", "more": 1.0}
-
-
-def test_without_options_there_is_no_document() -> None:
-    assert read_configuration(None, []) is None
+def test_a_date_in_a_file_stays_a_string(tmp_path: Path) -> None:
+    document = read_configuration(written(tmp_path / "c.yaml", "new: 2026-02-27\n"))
+    assert MessageToDict(document) == {"new": "2026-02-27"}
 
 
 @pytest.mark.parametrize("assignment", ["novalue", "=1", " =1", "a=[1", "a.b=1"])
@@ -65,7 +61,7 @@ def test_assignments_that_make_no_sense_are_refused(assignment: str) -> None:
     present = Struct()
     present.update({"a": 5})
     with pytest.raises(BadInput):
-        read_configuration(None, [assignment], present)
+        edited([assignment], present)
 
 
 @pytest.mark.parametrize(
@@ -127,8 +123,7 @@ PLAIN_TEXT = ["off", "no", "Yes", "on", "y", "0755", "0x1F", "02:00", "1_000", "
 
 @pytest.mark.parametrize("text", PLAIN_TEXT)
 def test_the_value_of_an_assignment_is_text_unless_it_is_json(text: str) -> None:
-    document = read_configuration(None, [f"a={text}"])
-    assert document is not None
+    document = edited([f"a={text}"])
     assert MessageToDict(document) == {"a": text}
 
 
@@ -138,8 +133,7 @@ def test_the_value_of_an_assignment_is_text_unless_it_is_json(text: str) -> None
      ('{"b": {"c": "d"}}', {"b": {"c": "d"}}), ('"1.10"', "1.10")],
 )  # fmt: skip
 def test_the_value_of_an_assignment_may_be_json(text: str, value: object) -> None:
-    document = read_configuration(None, [f"a={text}"])
-    assert document is not None
+    document = edited([f"a={text}"])
     assert MessageToDict(document) == {"a": value}
 
 
@@ -151,10 +145,9 @@ def test_a_value_that_would_not_be_kept_as_written_is_refused_with_its_spelling_
     text: str,
 ) -> None:
     with pytest.raises(BadInput) as caught:
-        read_configuration(None, [f"a={text}"])
+        edited([f"a={text}"])
     quoted = caught.value.next_step.partition("'")[2].removesuffix("'")
-    document = read_configuration(None, [f"a={quoted}"])
-    assert document is not None
+    document = edited([f"a={quoted}"])
     assert MessageToDict(document) == {"a": text}
 
 

@@ -14,7 +14,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, reads_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
-from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -59,11 +58,12 @@ def detailed() -> node_pb2.Node:
     config = found.drift.config_drift
     config.objects = 3
     config.details.add(
+        component="app",
         field="rate_limit.max_cps",
         desired=Value(number_value=2000),
         actual=Value(number_value=1500),
     )
-    config.details.add(field="stir.mode", desired=Value(string_value="hard"))
+    config.details.add(component="app", field="stir.mode", desired=Value(string_value="hard"))
     found.drift.policy_drift.CopyFrom(
         drift_pb2.PolicyDrift(
             policy="base", policy_version="v2.1", actual_version="v2.0",
@@ -74,7 +74,7 @@ def detailed() -> node_pb2.Node:
         value="gateway.peers", limit="at least 2", actual="1", policy="domains/a1/policies/peering",
         severity=drift_pb2.DRIFT_SEVERITY_HIGH,
     )  # fmt: skip
-    found.drift.unknown_fields.append("target_version")
+    found.drift.unknown_fields.append("components.app.target_version")
     waiver = drift_pb2.DriftWaiver(
         field="components.app.configuration.log",
         reason="debugging",
@@ -83,8 +83,8 @@ def detailed() -> node_pb2.Node:
     )
     found.drift.waived.add(
         waiver=waiver,
-        components=app(
-            configuration=drift_pb2.ConfigDifference(field="log", actual=Value(bool_value=True))
+        configuration=drift_pb2.ConfigDifference(
+            component="app", field="log", actual=Value(bool_value=True)
         ),
     )
     return found
@@ -147,9 +147,9 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     ran = await ctl("get", "drift", "n1", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     rows = {line.split()[0]: line.split()[1:] for line in ran.out.splitlines() if line}
-    assert rows["target_version"] != []
-    assert rows["configuration.rate_limit.max_cps"][:2] == ["2000", "1500"]
-    assert rows["configuration.stir.mode"][:2] == ["hard", "-"]
+    assert rows["components.app.target_version"] != []
+    assert rows["components.app.configuration.rate_limit.max_cps"][:2] == ["2000", "1500"]
+    assert rows["components.app.configuration.stir.mode"][:2] == ["hard", "-"]
     assert rows["measured.gateway.peers"][:5] == ["at", "least", "2", "1", "HIGH"]
     assert "limit of policy a1/peering" in ran.out
     assert "declared 1h ago" in ran.out
@@ -229,7 +229,7 @@ async def test_a_waiver_without_a_usable_end_is_not_sent(given: tuple[str, ...])
         "create",
         "waiver",
         "n1",
-        "target_version",
+        "components.app.target_version",
         "--reason",
         "r",
         *given,
@@ -245,10 +245,10 @@ async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController)
         node_pb2.RevokeDriftWaiverResponse(node=twin("n1", 2), receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl("delete", "waiver", "n1", "target_version", "--server", address)
+    ran = await ctl("delete", "waiver", "n1", "components.app.target_version", "--server", address)
     assert ran.out.startswith("waiver of components.app.target_version of n1 revoked")
     (sent,) = controller.requests(node_pb2.RevokeDriftWaiverRequest)
-    assert (sent.name, sent.field) == ("nodes/n1", "target_version")
+    assert (sent.name, sent.field) == ("nodes/n1", "components.app.target_version")
 
 
 async def test_nodes_are_listed_with_their_score_and_filtered_by_it(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -258,11 +259,14 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
     assert sorted(sent.update_mask.paths) == [
         "desired_state.components",
         "desired_state.constraints.requires_online",
-        "desired_state.components",
     ]
     assert MessageToDict(sent.node.desired_state) == {
-        "targetVersion": "2.1.0",
-        "configuration": {"stir": {"mode": "enforce", "level": 3.0}},
+        "components": {
+            "app": {
+                "targetVersion": "2.1.0",
+                "configuration": {"stir": {"mode": "enforce", "level": 3.0}},
+            }
+        },
         "constraints": {"requiresOnline": True},
     }
     assert sent.node.etag == "e1"
@@ -324,6 +328,22 @@ async def test_a_change_of_the_document_is_repeated_if_others_write_in_between(
     assert len(controller.requests(node_pb2.UpdateNodeRequest)) == 2 + 1
     assert (await ctl(*change)).exit_code == ExitCode.CONFLICT
     assert len(controller.requests(node_pb2.UpdateNodeRequest)) == 3 + requests.MAX_ATTEMPTS
+
+
+async def test_a_retried_write_keeps_the_document_from_stdin(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a: 1")))
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=NODE))
+    changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
+    controller.on(node_pb2.UpdateNodeRequest, changed, node_pb2.UpdateNodeResponse(node=NODE))
+
+    await ctl(
+        "set", "desired-state", "n1", "--config-file", "app=-", "--server", await serve(controller)
+    )
+
+    _, retry = controller.requests(node_pb2.UpdateNodeRequest)
+    assert MessageToDict(retry.node.desired_state.components["app"].configuration) == {"a": 1}
 
 
 async def test_desired_state_replaced_by_nothing_is_declared_no_more(

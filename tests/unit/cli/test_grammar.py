@@ -63,12 +63,14 @@ def test_an_option_takes_the_same_kind_of_value_everywhere() -> None:
         for name, option in options_of(command).items():
             value = "choice" if isinstance(option.type, click.Choice) else option.metavar or "flag"
             values[name].add((option.opts[-1], "PATH" if value in ("FILE", "DIR") else value))
+    values["--version"].remove(("--version", "flag"))  # `souverixctl --version`
     values["-f"].remove(("--follow", "flag"))  # `logs -f`, as in kubectl, docker and journalctl.
     assert not {name: found for name, found in values.items() if len(found) > 1}
 
 
 def test_no_command_gives_an_option_of_the_program_another_meaning() -> None:
     shared = options_of(program)
+    del shared["--version"]  # Only valid without a command.
     for path, command in COMMANDS.items():
         names = [name for each in command.params for name in each.opts]
         assert len(names) == len(set(names)), path

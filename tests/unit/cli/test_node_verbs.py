@@ -11,7 +11,6 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
-from tests.components import app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 
@@ -21,11 +20,15 @@ def known(controller: ScriptedController) -> ScriptedController:
     """A controller that knows one node, with two events."""
     twin = node_pb2.Node(id="n1", name="nodes/n1", domain="edge-a1")
     twin.effective_desired_state.desired_state.components["app"].target_version = "1.4.7"
-    twin.effective_desired_state.decided_by["target_version"] = "domains/global/policies/base"
+    twin.effective_desired_state.decided_by["components.app.target_version"] = (
+        "domains/global/policies/base"
+    )
     twin.effective_desired_state.desired_state.components["agent"].target_version = "0.3"
     twin.actual_state.components.add(name="app", version="1.4.6")
     twin.drift.state = drift_pb2.DRIFT_STATE_DRIFTING
-    twin.drift.version_drifts.add(desired="1.4.7", actual="1.4.6", impact="missing_security_patch")
+    twin.drift.version_drifts.add(
+        component="app", desired="1.4.7", actual="1.4.6", impact="missing_security_patch"
+    )
     twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
@@ -51,7 +54,7 @@ async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
     ran = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
         "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
-        "version of agent", "components.agent.configuration",
+        "agent version", "components.agent.configuration",
         "superseded, unconfirmed", "reported_version=1.4.6", "edge-a1-control",
     ):  # fmt: skip
         assert shown in ran.out
@@ -203,15 +206,15 @@ async def test_why_shows_the_value_that_each_source_declares(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = node_pb2.ExplainNodeResponse(
-        field="effective_desired_state.desired_state.configuration.log"
+        field="effective_desired_state.desired_state.components.app.configuration.log"
     )
     reply.value.struct_value.update({"files": 3})
     for log in ({"files": 3}, None):
         reply.chain.add().event.document.update(
-            {"components": app(configuration={"log": log, "port": 80})}
+            {"components": {"app": {"configuration": {"log": log, "port": 80}}}}
         )
     controller.on(node_pb2.ExplainNodeRequest, reply)
-    why = ("describe", "node", "n1", "--why", "configuration.log")
+    why = ("describe", "node", "n1", "--why", "components.app.configuration.log")
     ran = await ctl(*why, "--server", await serve(controller))
     for shown in ('configuration.log: {"files": 3}', 'log={"files": 3}', "log=null"):
         assert shown in ran.out

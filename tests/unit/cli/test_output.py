@@ -83,9 +83,9 @@ def test_a_description_shows_age_and_exact_time_and_short_words() -> None:
     assert "  tags: lab, edge" in lines
     assert "    rack: 7" in lines
     assert "  term: 1.3" in lines
-    assert "      mode: enforce" in lines
-    assert "      - 3" in lines
-    assert "      - 0.5" in lines
+    assert "          mode: enforce" in lines
+    assert "          - 3" in lines
+    assert "          - 0.5" in lines
 
 
 def test_a_large_table_is_printed_in_little_time(capsys: pytest.CaptureFixture[str]) -> None:
@@ -104,7 +104,14 @@ def test_a_description_leaves_out_what_is_empty() -> None:
     twin = node_pb2.Node(id="n1")
     twin.connectivity.link.SetInParent()
     twin.desired_state.components["app"].configuration.SetInParent()
-    assert list(describe(twin)) == ["id: n1", "desired state:", "  configuration:", "    {}"]
+    assert list(describe(twin)) == [
+        "id: n1",
+        "desired state:",
+        "  components:",
+        "    app:",
+        "      configuration:",
+        "        {}",
+    ]
 
 
 def test_a_counted_noun_agrees_with_its_number() -> None:

@@ -28,12 +28,12 @@ async def test_set_policy_keeps_what_flags_do_not_name(
         policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl("set", "policy", "a1/p1", "--version", "app=2", "--server", address)
+    ran = await ctl("set", "policy", "a1/p1", "--priority", "2", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert sent.policy.name == "domains/a1/policies/p1"
-    assert MessageToDict(sent.policy.spec) == {"targetVersion": "2"}
-    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.components"], "")
+    assert MessageToDict(sent.policy.spec) == {"priority": 2}
+    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.priority"], "")
     assert not controller.requests(policy_pb2.GetPolicyRequest)
     nothing = await ctl("set", "policy", "a1/p1", "--server", address)
     assert nothing.exit_code == ExitCode.USAGE

@@ -13,10 +13,9 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.command_waits import note_waits, result_expected_s, wait_text
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
-    changes_components,
+    ComponentEdits,
     components_of,
     config_options,
-    edit_components,
     reported_components,
 )
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
@@ -316,12 +315,12 @@ def apply_config(session: Session, **given: Any) -> None:
     encrypt = for_node(session, options.full_name("nodes/*", nodes[0])) if is_one else refuse_secret
     if given["domain"]:
         encrypt = for_domain(session, given["domain"], given["key_holder"])
-    if not changes_components(given):
+    if not (edits := ComponentEdits(given, encrypt)):
         raise BadInput(
             "no document is given", "give --config-file NAME=FILE or --config NAME:KEY=VALUE"
         )
     spec = node_pb2.DesiredState()
-    edit_components(spec, given, encrypt, lambda: _components_of_targets(session, given))
+    edits.apply_to(spec, lambda: _components_of_targets(session, given))
     action = command_pb2.Action()
     for name, component in spec.components.items():
         action.apply_config.components[name].document.CopyFrom(component.configuration)

@@ -10,10 +10,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
-    changes_components,
+    ComponentEdits,
     components_of,
     declaration_options,
-    edit_components,
 )
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import for_node
@@ -94,23 +93,20 @@ def set_desired_state(
     souverixctl set desired-state a1-gw-1 --secret sip:db.password=password.txt
     souverixctl set desired-state a1-gw-1 --replace   # only the policies decide again
     """
-    encrypt = for_node(session, name)
+    edits = ComponentEdits(given, for_node(session, name))
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
         changed = request.node
         changed.name, changed.etag = name, etag or ""
         set_paths = fill(changed.desired_state, given)
-        if changes_components(given):
+        if edits:
             if not replace:
                 _, current = NODES.fetch(session, name, read_mask=_OVERRIDE)
                 changed.desired_state.components.MergeFrom(current.desired_state.components)
                 changed.etag = etag or current.etag
-            edit_components(
-                changed.desired_state,
-                given,
-                encrypt,
-                lambda: components_of(NODES.fetch(session, name)[1]),
+            edits.apply_to(
+                changed.desired_state, lambda: components_of(NODES.fetch(session, name)[1])
             )
             set_paths.append("components")
         if not set_paths and not replace:
