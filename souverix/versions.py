@@ -60,12 +60,6 @@ def read_version(text: str) -> Version | None:
     )
 
 
-def component_of(*texts: str) -> str:
-    """Returns the first component named in one of the version texts; empty if there is none."""
-    versions = map(read_version, texts)
-    return next((each.component for each in versions if each is not None and each.component), "")
-
-
 def version_difference(desired: str, actual: str) -> VersionDifference | None:
     """Returns how the actual version differs from the desired one, or None if they are equal. Components are compared
     only if both versions name one. Builds are compared only if the desired version names one.

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
-from souverix.versions import component_of, read_version, version_difference
+from souverix.versions import read_version, version_difference
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -68,11 +68,6 @@ def test_severity_and_impact_follow_from_what_is_missing(
     desired: str, actual: str, severity: int, impact: str
 ) -> None:
     assert version_difference(desired, actual) == (severity, impact)
-
-
-def test_the_component_is_the_first_one_named() -> None:
-    assert component_of("1.4.7", "souverix-rempart-1.4.6") == "souverix-rempart"
-    assert component_of("nightly", "1.0") == ""
 
 
 @given(versions)

@@ -46,7 +46,7 @@ class DomainCheck(NamedTuple):
 
 
 def subject_check(collection: str) -> Callable[[CheckSubject], SubjectCheck]:
-    """Declares a check of each subject of a collection, such as "rollouts". It runs after each write to the subject."""
+    """Declares a check of each subject of a collection, such as "runs". It runs after each write to the subject."""
     return lambda evaluate: SubjectCheck(collection, evaluate)
 
 

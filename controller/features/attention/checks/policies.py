@@ -24,7 +24,8 @@ from controller.fleet.twin.effective import (
     policies_at,
     versions_in,
 )
-from federation.events.aspects import DOMAIN_SPEC
+from federation.events.aspects import DOMAIN_SPEC, POLICY_HISTORY
+from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import attention_pb2
 from souverix.versions import is_downgrade
@@ -94,7 +95,7 @@ class Policies(Tracker):
         history = history_of(facts, owner, policy, context.own_domain if is_inherited else owner)
         conditions = (
             *_check_degraded(history),
-            *_check_lost_edit(history),
+            *_check_lost_edit(facts, history),
             *_check_restored_secrets(history),
             *_check_zone_patch(facts, history),
         )
@@ -112,8 +113,10 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
         )
 
 
-def _check_lost_edit(history: PolicyHistory) -> Iterator[Condition]:
-    if loser := next((each for each in history.revisions if each.is_loser), None):
+def _check_lost_edit(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
+    """The item ends with the next edit, which merges the concurrent histories."""
+    is_forked = len(facts.siblings(Key(history.owner, history.subject, POLICY_HISTORY))) > 1
+    if is_forked and (loser := next((each for each in history.revisions if each.is_loser), None)):
         message = (
             f"revision {loser.id} by {loser.record.author} lost against a concurrent edit; "
             "repeat the change if it is still needed"

@@ -37,7 +37,7 @@ def check_rollout(context: CheckContext, domain: str, subject: str) -> CheckResu
         Severity.MEDIUM,
         record.state_time.ToMilliseconds(),
         f"the rollout does not continue: {record.reason}",
-        f"souverixctl rollout {verb} {run.name if run.is_job else f'{domain}/{run.id}'}",
+        f"souverixctl rollout {verb} {domain}/{run.id}{' --job' if run.is_job else ''}",
     )
     return CheckResult((condition,))
 

@@ -200,10 +200,8 @@ class LiveSboms:
 
     def running_on(self, row: int) -> list[Running]:
         """Returns the components of the node in a row."""
-        columns, domain = self._replica.nodes.columns, self._value_of("domain", row)
         return [
-            self.running(domain, each, each.component or columns.ids.id_of(row))
-            for each in self._value_of("installed", row)
+            self.running(domain, each, each.component) for each in self._value_of("installed", row)
         ]
 
     def running(self, domain: str, installed: Installed, name: str) -> Running:

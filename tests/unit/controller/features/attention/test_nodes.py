@@ -15,7 +15,12 @@ from controller.features.attention.checks.connectivity import (
     NODE_FLAPPING,
     NODE_RETURN_STUCK,
 )
-from controller.features.attention.checks.drift import NODE_DRIFT, UPDATE_FAILED, WAIVER_EXPIRING
+from controller.features.attention.checks.drift import (
+    COMPONENT_GUARDED,
+    NODE_DRIFT,
+    UPDATE_FAILED,
+    WAIVER_EXPIRING,
+)
 from controller.features.attention.checks.health import NODE_CLOCK_OFF, NODE_UNHEALTHY
 from controller.features.attention.checks.lifecycle import (
     DECOMMISSION_STUCK,
@@ -104,7 +109,7 @@ class Node:
         self.put(ACTUAL_STATE, node_pb2.ActualState(**fields))
 
     def desire(self, version: str, **fields: Any) -> None:
-        self.put(DESIRED_STATE, node_pb2.DesiredState(components=app(version), **fields))
+        self.put(DESIRED_STATE, node_pb2.DesiredState(components=app(version, **fields)))
 
     def declare_policy(self, name: str, **spec: Any) -> None:
         body = policy_pb2.PolicySpec(**spec)
@@ -256,7 +261,7 @@ def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(no
 
 
 def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
-    node.desire("2.0.0", components=app(configuration=struct_of(dict.fromkeys("abcd", 1))))
+    node.desire("2.0.0", configuration=dict.fromkeys("abcd", 1))
     node.report(
         components=running_app("1.0.0", struct_of(dict.fromkeys("abcd", 2))),
     )
@@ -484,3 +489,19 @@ def test_a_node_in_service_that_must_attest_and_is_not_verified(node: Node) -> N
     assert (found.severity, found.since_ms) == (Severity.MEDIUM, 7)
     node.enter(Stage.MAINTENANCE_SCHEDULED)
     assert node.kinds() == set()
+
+
+def test_waiting_for_a_rollout_needs_no_attention(node: Node) -> None:
+    node.report(components=running_app("1.0"))
+    node.declare_policy("app", components=app("2.0"), strategy={})
+    assert not node.check().conditions
+    node.declare_policy("app", components=app("2.0"))
+    assert node.only(NODE_DRIFT)
+
+
+def test_a_guarded_component_needs_attention_until_its_version_is_declared(node: Node) -> None:
+    node.report(components=running_app("1.0", {"port": 1}, version_was_declared=True))
+    node.declare_policy("port", components=app("", {"port": 1}))
+    assert "values remain in domains/global/policies/port" in node.only(COMPONENT_GUARDED).message
+    node.declare_policy("app", components=app("1.0"))
+    assert not node.check().conditions

@@ -23,13 +23,14 @@ from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.attention.signals import Signals
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT, POLICY
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import connectivity_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
+from souverix.v1 import connectivity_pb2, node_pb2
+from tests.components import running_app
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.fleet.twin.drift_steps import put_policy
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import tree
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
@@ -175,15 +176,15 @@ def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> t
 
 
 async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() -> None:
-    fed = Fed(tree())
+    controller = tree()
+    fed = Fed(controller)
     fed.write(NODES, EXISTS, PLACED, report())
     away = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS", since={"seconds": 1})
     async with running(fed, fed.feed):
         assert await fed.items(fed.feed) == set()
         with patch.object(FactSources, "_check_node") as check_node:
-            fed.write(
-                ["policies/p"], EXISTS, (POLICY, policy_pb2.PolicySpec(components=app("2.0.0")))
-            )
+            put_policy(controller, ROOT, target_version="2.0.0")
+            fed.follow()
             assert not fed.feed.complete
             fed.write(NODES, (LINK_STATE, away))
             fed.write(NODES, report(battery_pct=40))

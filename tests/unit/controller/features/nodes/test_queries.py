@@ -6,6 +6,7 @@ import grpc
 
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
@@ -209,3 +210,37 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
     request.group_by = "colour"
     code, info, _ = await refusal(root.stub.CountNodes(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "group_by")
+
+
+async def test_each_component_can_be_listed_filtered_and_sorted(root: Controller) -> None:
+    for node, version, viewed in (("a", "2.10", ""), ("b", "2.9", "sip")):
+        desired = {"components": {"sip": {"target_version": "2.10"}}}
+        request = node_pb2.CreateNodeRequest(
+            node_id=node, spec={"component_type": viewed}, desired_state=desired
+        )
+        await root.stub.CreateNode(request)
+        components = [
+            {"name": "db", "version": "7", "config_hash": node},
+            {"name": "sip", "version": version},
+        ]
+        await root.write(
+            Key("global", f"nodes/{node}", ACTUAL_STATE),
+            node_pb2.ActualState(components=components),
+        )
+
+    for condition, expected in {
+        "version.sip < 2.10": ["b"],
+        "version.db = 7 AND target_version.sip = 2.10 AND declared_version.sip = 2.10": ["b", "a"],
+        "config_hash.db = a AND components:sip": ["a"],
+        "target_version.db:* OR version.web < 9": [],
+        "version:* OR target_version:*": ["b"],
+    }.items():
+        reply = await root.stub.ListNodes(
+            node_pb2.ListNodesRequest(filter=condition, order_by="version.sip")
+        )
+        assert [each.id for each in reply.nodes] == expected, condition
+    actual = reply.nodes[0].actual_state
+    assert (actual.reported_version, [each.version for each in actual.components]) == (
+        "2.9",
+        ["7", "2.9"],
+    )

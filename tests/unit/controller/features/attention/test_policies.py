@@ -1,0 +1,99 @@
+"""Attention items for policies appear and end with the commits that cause them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from controller.features.attention.checks.policies import Policies
+from controller.features.attention.fact_check import CheckContext
+from controller.fleet.attention.rules import Limits
+from controller.fleet.revisions.edits import write_policy
+from souverix.v1 import policy_pb2
+from tests.components import app
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
+
+
+@pytest.fixture
+def tree() -> MemoryController:
+    return tree_with_node()
+
+
+def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
+    """Checks the policies that the last commit touched, and returns the next step by kind."""
+    assert tree.last_applied is not None
+    tracker, context = (
+        Policies(tree.state),
+        CheckContext(tree.state, Limits(), own_domain, tree.now_ms),
+    )
+    results = (tracker.evaluate(context, each) for each in tracker.touched(tree.last_applied))
+    return {each.kind.name: each.next_step for result in results for each in result.conditions}
+
+
+def edit(
+    tree: MemoryController, domain: str = ROOT, policy: str = "base", **spec: Any
+) -> list[str]:
+    tree.now_ms += 1000
+    put_policy(tree, domain, policy, **spec)
+    return sorted(items(tree))
+
+
+def password(value: str) -> dict[str, str]:
+    return {"password": f"souverix-secret:{value}"}
+
+
+@pytest.mark.parametrize("domain", [ROOT, ZONE])
+def test_an_aborted_policy_is_degraded_until_the_next_edit(
+    tree: MemoryController, domain: str
+) -> None:
+    assert edit(tree, target_version="2.0", strategy={}) == []
+    stop(tree, abort=True, domain=domain)
+    assert items(tree, domain) == {"policy-degraded": "souverixctl rollout status global/base"}
+    edit(tree, target_version="2.1", strategy={})
+    assert items(tree, domain) == {}
+
+
+def test_a_revert_or_an_abort_can_restore_a_replaced_secret(tree: MemoryController) -> None:
+    assert edit(tree, config=password("a")) == []
+    assert edit(tree, config={}) == []
+    assert edit(tree, config=password("a")) == []
+    assert edit(tree, config=password("b")) == []
+    assert edit(tree, config=password("a")) == ["secret-restored"]
+    assert edit(tree, config=password("a"), target_version="2") == ["secret-restored"]
+    assert edit(tree, config=password("c")) == []
+    assert edit(tree, config=password("d"), strategy={}) == []
+    stop(tree, abort=True)
+    assert "secret-restored" in items(tree)
+
+
+def test_a_zone_patch_is_obsolete_when_the_stable_version_catches_up(
+    tree: MemoryController,
+) -> None:
+    edit(tree, target_version="1.0", tags=["sip"])
+    assert edit(tree, ZONE, "fix", target_version="1.2") == []
+    assert edit(tree, target_version="1.1", tags=["sip"]) == []
+    assert edit(tree, policy="trial", target_version="1.3", tags=["trial"]) == []
+    assert edit(tree, target_version="1.2", tags=["sip"], strategy={}) == []
+    edit(tree, target_version="1.2", tags=["sip"])
+    assert items(tree) == {"zone-patch-obsolete": f"souverixctl delete policy {ZONE}/fix"}
+
+
+def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(
+    tree: MemoryController,
+) -> None:
+    edit(tree, ZONE, "tuned", target_version="1.0", config={"port": 1})
+    assert edit(tree, target_version="2.0") == []
+    assert edit(tree, ZONE, "tuned", target_version="1.0") == []
+
+
+def test_the_loser_of_concurrent_edits_is_reported_until_the_next_edit() -> None:
+    root = root_controller()
+    zone = controller_below(root, "zone-control", ZONE)
+    edit(zone, ZONE, target_version="1.0")
+    spec = policy_pb2.PolicySpec(components=app("2.0"))
+    root.submit(lambda p: write_policy(p, ZONE, "base", spec, principal="user:b", unconfirmed=True))
+    zone.receive_from(root)
+    assert items(zone, ZONE) == {"policy-edit-lost": f"souverixctl rollout history {ZONE}/base"}
+    assert edit(zone, ZONE, target_version="3.0") == []

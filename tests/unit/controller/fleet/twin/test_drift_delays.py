@@ -1,0 +1,87 @@
+"""A difference that is not assigned yet has the true reason, and adds nothing to the score."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.drift_delays import delays_of
+from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
+from souverix.formatting import enum_field_name
+from tests.components import running_app
+from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.fleet.twin.drift_steps import (
+    DRIFTING,
+    ZONE,
+    drift,
+    put,
+    put_policy,
+    report,
+    shown,
+    stop,
+    tree_with_node,
+)
+
+VERSION, PORT = "components.app.target_version", "components.app.configuration.port"
+
+
+@pytest.fixture
+def tree() -> MemoryController:
+    """A node runs 1.0, and waits for the rollout of 2.0."""
+    tree = tree_with_node()
+    put_policy(tree, ROOT, config={"port": 1}, target_version="1.0")
+    report(tree, {"port": 1}, reported_version="1.0")
+    put_policy(tree, ROOT, config={"port": 1}, target_version="2.0", strategy={})
+    return tree
+
+
+def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
+    return [(enum_field_name(each, "reason"), [*each.fields]) for each in delays_of(drift(tree))]
+
+
+def test_a_difference_counts_for_the_score_once_it_is_assigned(tree: MemoryController) -> None:
+    found = shown(tree)
+    assert (found.state, found.unassigned_object_count, found.score, found.severity) == (
+        DRIFTING,
+        1,
+        0,
+        0,
+    )
+    assert delays(tree) == [("ROLLOUT", [VERSION])]
+
+    (delay,) = delays_of(drift(tree))
+    put(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={delay.policy: delay.revision}))
+    assert (drift(tree).score, delays(tree)) == (5, [])
+
+
+def test_waiting_does_not_hide_drift_from_the_assigned_spec(tree: MemoryController) -> None:
+    report(tree, {"port": 2}, reported_version="1.0")
+    assert [each.field for each in drift(tree).assigned_objects] == [PORT]
+    report(tree, {"port": 1}, reported_version="0.9")
+    assert [each.field for each in drift(tree).assigned_objects] == [VERSION]
+
+
+@pytest.mark.parametrize("domain", [ROOT, ZONE])
+@pytest.mark.parametrize("reason", ["PAUSED", "ABORTED"])
+def test_each_difference_has_the_reason_of_its_own_policy(
+    tree: MemoryController, domain: str, reason: str
+) -> None:
+    put_policy(tree, ZONE, "port", {"port": 2}, strategy={})
+    stop(tree, abort=reason == "ABORTED", domain=domain)
+    assert delays(tree) == [(reason, [VERSION]), ("ROLLOUT", [PORT])]
+    assert "n9" not in str(delays_of(drift(tree)))
+
+
+def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
+    freeze = {"reason": "election", "end_time": timestamp(tree.now_ms + 1000)}
+    put(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
+    assert delays(tree) == [("BLOCKED", [VERSION])]
+    assert "election" in delays_of(drift(tree))[0].message
+    tree.now_ms += 1000
+    assert delays(tree) == [("ROLLOUT", [VERSION])]
+
+
+def test_the_guard_explains_values_without_a_version(tree: MemoryController) -> None:
+    put_policy(tree, ROOT, config={"port": 2})
+    report(tree, components=running_app("1.0", {"port": 1}, version_was_declared=True))
+    assert delays(tree) == [("GUARDED", [PORT])]
