@@ -224,7 +224,7 @@ def _exposures(
         node.domain = place.domain
         node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
         node.components.add(
-            component=(place.component or node.node) if node.components else "",
+            component=place.component if node.components else "",
             exposure=RANKED[found.by_use.item(use)],
             purls=sorted(purls[use])[:MAX_PURLS],
             sbom_digest=place.sbom_digest,

@@ -200,6 +200,7 @@ class LiveSboms:
 
     def running_on(self, row: int) -> list[Running]:
         """Returns the components of the node in a row."""
+        domain = self._value_of("domain", row)
         return [
             self.running(domain, each, each.component) for each in self._value_of("installed", row)
         ]
