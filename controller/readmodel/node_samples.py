@@ -9,17 +9,14 @@ from typing import Final
 import numpy as np
 
 from controller.fleet.facts import exists, home_of
-from controller.fleet.layers.attempts import attempts_in, rank_of
-from controller.fleet.twin.domain import live_subtree, nodes_in
-from controller.fleet.twin.effective import PolicyAt, named_policy
+from controller.fleet.twin.domain import nodes_in
+from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
-from controller.fleet.twin.software import Laid
 from controller.readmodel.columns import CachedPredicate
 from controller.readmodel.live_columns import LiveColumns
 from federation.state import names
 from federation.state.scan import Scan
 from federation.state.state import State
-from souverix.internal.v1 import facts_pb2
 
 #: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
 PREDICATE_CACHE_SIZE: Final = 128
@@ -30,7 +27,7 @@ def samples_for(
 ) -> Iterator[tuple[str, str]]:
     """Yields domain and subject of nodes that stand for all those to which a policy can apply.
 
-    Nodes are alike if they have the same domain, own component and named policy, and agree in having the policy's tags.
+    Nodes are alike if they have the same domain and named policy, and agree in having the policy's tags.
     The samples also include each node whose row may be outdated, so callers must check whether the policy applies.
     """
     outdated = live.outdated()
@@ -50,7 +47,7 @@ def samples_for(
         columns.values["named_policy"].existing_codes([policy.policy]),
     )
     rows, kinds = rows[has_tags | names_policy], has_tags[has_tags | names_policy].astype(np.int64)
-    for name in ("domain", "named_policy", "main_component"):
+    for name in ("domain", "named_policy"):
         kinds = kinds * len(columns.values[name]) + columns.column(name, rows)
     facts = Scan(state)
     for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
@@ -58,32 +55,6 @@ def samples_for(
         if node_at is not None and node_at.home.domain in domains:
             yield node_at.home.domain, subject
     yield from (node for node in _clash_losers(facts) if node[0] in domains)
-
-
-def laid_below(domain: str, state: State, live: LiveColumns) -> Laid:
-    """Returns what rollouts have laid on the nodes of a domain and below. It reads only nodes with outdated rows."""
-    domains, facts, outdated = set(live_subtree(state, domain)), Scan(state), live.outdated()
-    ranks: list[int] = []
-    policies: set[str] = set()
-    if outdated is None:
-        nodes = [(each, at.subject) for each in domains for at in nodes_in(state, each)]
-    else:
-        columns = live.columns
-        rows = np.flatnonzero(columns.in_domains(domains) & (columns.column("attempts") != 0))
-        outlines, named = (
-            [columns.values[name].values[code] for code in np.unique(columns.column(name, rows))]
-            for name in ("attempts", "named_policy")
-        )
-        for outline in outlines:
-            ranks += map(rank_of, facts_pb2.NodeAttempts.FromString(outline).attempts)
-        policies.update(named)
-        found = filter(None, (find_node(facts, subject) for subject in outdated))
-        nodes = [*((at.home.domain, at.subject) for at in found), *_clash_losers(facts)]
-    for node in nodes:
-        if node[0] in domains and (attempts := attempts_in(facts, *node).attempts):
-            ranks += map(rank_of, attempts)
-            policies.add(named_policy(facts, *node))
-    return Laid(min(ranks, default=None), frozenset(policies))
 
 
 def _clash_losers(facts: Scan) -> Iterator[tuple[str, str]]:

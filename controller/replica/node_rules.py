@@ -133,16 +133,6 @@ def check_etag(expected: str, current: str, subject: str) -> None:
         )
 
 
-def permissions_to_declare(desired: node_pb2.DesiredState) -> Permissions:
-    """Returns the permissions that an autonomous controller needs to declare a desired state."""
-    if not (desired.target_version or desired.components):
-        return POLICIES
-    # Check the most common fields first: `ListFields` is slower.
-    if desired.policy or desired.components or desired.HasField("configuration"):
-        return POLICIES_AND_VERSIONS
-    return VERSIONS if len(desired.ListFields()) == 1 else POLICIES_AND_VERSIONS
-
-
 def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
     """Returns the autonomy of the controller that drafts a proposal; no flags while its record is not known."""
     record = proposal.state.authority.records.get(proposal.identity.domain)

@@ -86,6 +86,14 @@ class ResourceMethods(Part, Generic[M]):
         """Returns the names of all resources that a list or a watch may show, in order."""
         return self.kind.names_in(self._state, scope.domains())
 
+    def subject_of(self, key: Key) -> str:
+        """Returns the subject of the resource that a watch sends again when `key` changes."""
+        return key.subject
+
+    def keys(self, domain: str, subject: str) -> Sequence[Key]:
+        """Returns the keys that a resumed watch checks for changes of a resource."""
+        return self.kind.keys(domain, subject)
+
     # The standard methods.
 
     async def create(self, request: Any, caller: Caller) -> Any:
@@ -262,12 +270,13 @@ class _View(Generic[M]):
         """Yields the resources that a commit changed."""
         kind = self._methods.kind
         for key in applied.keys:
-            if key.subject.startswith(f"{kind.collection}/") and self._scope.holds(key.domain):
-                yield kind.name(key.domain, key.subject)
+            subject = self._methods.subject_of(key)
+            if subject.startswith(f"{kind.collection}/") and self._scope.holds(key.domain):
+                yield kind.name(key.domain, subject)
 
-    def keys(self, item: str) -> list[Key]:
+    def keys(self, item: str) -> Sequence[Key]:
         """Returns the keys that hold a resource."""
-        return self._methods.kind.keys(*_split_name(item))
+        return self._methods.keys(*_split_name(item))
 
     def show(self, item: str) -> M | None:
         """Returns the resource, or None if it does not exist or does not match."""

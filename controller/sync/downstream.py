@@ -18,7 +18,7 @@ from federation.sync.session import Session
 _BATCHED: Final = frozenset(
     {
         aspects.POLICY, aspects.DOMAIN_SPEC, aspects.EXISTENCE, aspects.DELIVERY,
-        aspects.ROLLOUT, aspects.ROLLOUT_RUN, aspects.POLICY_RANKS,
+        aspects.JOB, aspects.ROLLOUT_RUN, aspects.POLICY_REVISION, aspects.POLICY_HISTORY,
     }
 )  # fmt: skip
 

@@ -13,18 +13,20 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from federation.events.aspects import (
+    APPROVAL_REQUIREMENT,
     ARTIFACT_VERDICT,
     DECLARED,
     DOMAIN_SPEC,
     ENROLLMENT,
     EXISTENCE,
+    JOB,
     LINK_STATE,
     PLACEMENT,
-    POLICY_RANKS,
+    POLICY_HISTORY,
+    POLICY_REVISION,
     RELEASE_CLAIM,
     REVOCATION,
-    ROLLOUT,
-    ROLLOUT_ORDER,
+    ROLLOUT_MARKS,
 )
 from federation.events.causality import join
 from federation.events.clock import wall_ms_of
@@ -43,13 +45,13 @@ from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)
 
-#: What clients declare in a domain, without rollouts: their progress belongs to the tree in which they run.
+#: What clients declare in a domain, except jobs: their progress belongs to the tree in which they run.
 _DECLARATIONS: Final = [
     aspect
     for aspect in DECLARED
     if aspect.options.owner == aspect_pb2.OWNER_DOMAIN
     and aspect.options.merge == aspect_pb2.MERGE_BY_STRATEGY
-    and aspect not in (ROLLOUT, ROLLOUT_ORDER)
+    and aspect != JOB
 ]
 
 #: The aspects that are copied. Revocations and enrollments say which certificates of the source may be renewed.
@@ -61,14 +63,17 @@ COPIED_ASPECTS: Final = frozenset(
         RELEASE_CLAIM,
         REVOCATION,
         ENROLLMENT,
-        POLICY_RANKS,
+        POLICY_HISTORY,
+        POLICY_REVISION,
+        ROLLOUT_MARKS,
+        APPROVAL_REQUIREMENT,
     }
 )
 
 #: The kinds of subjects that have them.
 COPIED_KINDS: Final = sorted(
     {aspect.options.write.collection or "domains" for aspect in _DECLARATIONS}
-    | {"releases", "revocations", "enrollments"}
+    | {"releases", "revisions", "revocations", "enrollments"}
 )
 
 #: The modes of a node that has a link.

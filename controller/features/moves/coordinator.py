@@ -9,6 +9,9 @@ from controller.features.moves.obstacles import MAX_NAMED
 from controller.features.moves.slices import over_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.facts import some_of
+from controller.fleet.revisions.history import histories_in
+from controller.fleet.revisions.marks import exempted
+from controller.fleet.twin.domain_rules import approval_domain_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
@@ -68,6 +71,15 @@ class MoveCoordinator(Reconciler[int]):
         )
         return partial(self._move_nodes, move=move, left=rest) if rest else None
 
+    def _exempt_revisions(self, proposal: Proposal, move: DomainMove) -> None:
+        """Keeps the moved domain's own policies in effect under the approval requirement of its new parent."""
+        if not approval_domain_of(self.state, move.parent):
+            return
+        for history in histories_in(self.state, move.source):
+            for revision in dict.fromkeys(filter(None, (history.stable, history.baseline))):
+                key, marks = exempted(proposal, revision.rollout._replace(owner=move.successor))
+                proposal.write(*key, marks, principal=move.principal)
+
     def _lead(self, proposal: Proposal, move: DomainMove) -> None:
         before = moves.current(self.state, move)
         if before.phase != move.phase:
@@ -84,6 +96,8 @@ class MoveCoordinator(Reconciler[int]):
             )
             self.audit(proposal, move.ancestor, record)
         if after := moves.coordinate(proposal, move):
+            if moves.Phase(after.phase) is moves.Phase.COPIED:
+                self._exempt_revisions(proposal, move)
             record = audit_pb2.AuditRecord(
                 action=f"move.{moves.Phase(after.phase).name.lower()}",
                 resource=f"domains/{move.source}",

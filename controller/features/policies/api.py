@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,13 @@ from controller.features.policies.advice import advise
 from controller.features.policies.effects import Effects, groups_in
 from controller.features.policies.plan import filter_warnings, plan_rollout
 from controller.features.policies.preview import preview
+from controller.features.policies.revisions import add_revisions, revision_message
 from controller.features.policies.vulnerabilities import compared, limits_below, refusals
-from controller.fleet.layers.modes import with_mode
+from controller.features.rollouts.waves import check_strategy
+from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.approvals import approval_domains
-from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.history import history_of, policy_of_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.effective import PolicyAt, policies_of, policies_of_node
@@ -26,9 +29,12 @@ from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import freshness_of, required_node
+from controller.rpc.paging import listed
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
+from federation.events.aspects import POLICY_HISTORY, ROLLOUT_MARKS
+from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
 
 #: Most policies that a preview assumes. They are merged on the event loop.
@@ -39,8 +45,41 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     """The service of one replica."""
 
     kind = POLICY
-    check = staticmethod(check_policy_spec)
-    with_defaults = staticmethod(with_mode)
+
+    def check(self, spec: policy_pb2.PolicySpec) -> None:
+        """Validates a policy. Raises `InvalidWrite`, which names the field."""
+        check_policy_spec(spec)
+        check_strategy(spec.strategy, "spec.strategy")
+
+    def complete(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
+        """Adds the policy's revision status."""
+        add_revisions(resource, facts, history_of(facts, resource.domain, resource.id))
+
+    def subject_of(self, key: Key) -> str:
+        """Maps the marks of a revision to its policy."""
+        owner, policy = policy_of_key(key) or ("", "")
+        subject = self.kind.subject(policy)
+        is_mark = key.aspect == ROLLOUT_MARKS and owner == key.domain
+        return subject if is_mark and self.kind.exists(self._state, owner, subject) else key.subject
+
+    def keys(self, domain: str, subject: str) -> Sequence[Key]:
+        """Adds the keys of the policy's revision status."""
+        revisions = history_of(self._state, domain, subject.partition("/")[2]).revisions
+        marks = (each.rollout.key_in(domain) for each in revisions)
+        return [*super().keys(domain, subject), Key(domain, subject, POLICY_HISTORY), *marks]
+
+    async def list_policy_revisions(
+        self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller
+    ) -> Any:
+        """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
+        domain, subject = self.kind.named(request.name)
+        history = history_of(self._state, domain, subject.partition("/")[2])
+        if not history.revisions or is_retired(self._state, domain):
+            raise self.kind.missing(domain, subject)
+        by_position = {f"{n:06}": each for n, each in enumerate(history.revisions)}
+        return listed(
+            request, by_position, lambda n: revision_message(self._state, history, by_position[n])
+        )
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of policies, and the domains above from which others are inherited."""

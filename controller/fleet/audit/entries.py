@@ -43,6 +43,8 @@ NOT_SHOWN: Final = frozenset(
         aspects.DESIRED_STATE_RANKS,
         aspects.POLICY_RANKS,
         aspects.NODE_ASSIGNMENT,
+        aspects.POLICY_HISTORY,
+        aspects.POLICY_REVISION,
         aspects.ROLLOUT_RUN,
         aspects.DELIVERY,
         aspects.LINK_STATE,

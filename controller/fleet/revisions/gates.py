@@ -1,6 +1,6 @@
 """The conditions that a revision must meet before it changes the nodes of a domain.
 
-Each domain checks them for its own nodes from the facts that it has, so the order in which facts arrive does not matter.
+Each domain checks them for its own nodes from its own facts, so the order in which facts arrive does not matter.
 """
 
 from __future__ import annotations

@@ -19,8 +19,6 @@ from functools import cached_property
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex, RevisionRecord
-
 from controller.fleet.facts import Facts, authority_in, exists, resource_name, state_of
 from controller.fleet.revisions.approvals import required_since_ms
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
@@ -40,6 +38,7 @@ from federation.events.merge import Siblings
 from federation.state.scan import Scan
 from federation.state.state import State
 from federation.state.table import Table
+from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -234,6 +233,25 @@ class PolicyHistory:
             or self.strategy != self.last_spec.strategy
             or latest.emergency != latest.marks.emergency
         )
+
+    @property
+    def with_releases(self) -> tuple[Revision, ...]:
+        """The revisions whose releases are kept: all retained ones, until the policy's deletion is stable."""
+        return () if not self.exists and self.stable is self.latest else self.revisions
+
+    @property
+    def authors(self) -> set[str]:
+        """The principals who cannot approve the policy, because they have changed it since its last approval."""
+        authors, latest = set(self.index.authors), self.latest
+        if (
+            latest
+            and latest.marks.emergency
+            and latest.marks.emergency != latest.marks.approved_emergency
+        ):
+            authors.add(latest.marks.emergency.principal)
+        if latest and latest.marks.approval is None:
+            authors.add(latest.record.author)
+        return authors
 
     def find(self, revision_id: str) -> Revision | None:
         """Returns a retained revision, or None. `revision_of` also finds the others."""

@@ -13,18 +13,17 @@ import hashlib
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from controller.fleet.facts import Facts, authority_in, optional_ms, state_of, timestamp
+from controller.fleet.revisions.approvals import after_requirements_ms
+from controller.fleet.twin.domain_rules import path_to
+from federation.events.aspects import ROLLOUT_MARKS
+from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1.revisions_pb2 import (
     EmergencyOverride,
     RolloutApproval,
     RolloutMarks,
     RolloutStop,
 )
-
-from controller.fleet.facts import Facts, authority_in, optional_ms, state_of, timestamp
-from controller.fleet.revisions.approvals import after_requirements_ms
-from controller.fleet.twin.domain_rules import path_to
-from federation.events.aspects import ROLLOUT_MARKS
-from federation.events.identifiers import Aspect, Key
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: Drafts one event, given its domain, subject, aspect and body.
@@ -86,14 +85,6 @@ class Marks(NamedTuple):
         """The emergency override that the approval covers, if any."""
         approval = self.approval
         return approval.emergency if approval and approval.HasField("emergency") else None
-
-    def approves(self, strategy: RolloutStrategy) -> bool:
-        """Returns whether there is an approval that covers `strategy` and the present emergency override."""
-        return (
-            self.approval is not None
-            and self.approval.strategy == strategy
-            and self.approved_emergency == self.emergency
-        )
 
 
 def marks_of(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:

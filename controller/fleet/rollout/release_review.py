@@ -6,11 +6,10 @@ from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import parts_of
 from controller.fleet.twin.effective import Level, policies_along, versions_in
-from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2
 
-#: Pairs of a component and a version. The component is empty if it is not known.
+#: Pairs of a component and a version.
 Versions = set[tuple[str, str]]
 
 
@@ -55,24 +54,18 @@ class ReleaseReview(Protocol):
 
 
 def versions_named(
-    supply_policy: AdmissionPolicy,
-    domain: str,
-    value: Level | rollout_pb2.RolloutSpec | command_pb2.Action,
-    own_component: str = "",
+    supply_policy: AdmissionPolicy, domain: str, value: Level | command_pb2.Action
 ) -> Versions:
-    """Returns the versions that a value in a domain names, itself or by the id of a policy. An undo names none."""
-    if isinstance(value, rollout_pb2.RolloutSpec):
-        of_target = versions_named(supply_policy, domain, value.target)
-        return of_target | versions_named(supply_policy, domain, value.action)
+    """Returns the versions that a declaration or an action in a domain names, directly or through a named policy."""
     if isinstance(value, command_pb2.Action):
-        parts = parts_of(value.apply_config, own_component)
+        parts = value.apply_config.components.items()
         return {(name, part.target_version) for name, part in parts if part.target_version}
     levels: list[Level] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
         along = policies_along(supply_policy.facts, domain)
         levels[:0] = [each.spec for each in along if each.policy == value.policy][-1:]
     named = {field: version for level in levels for field, version in versions_in(level).items()}
-    return {(field.component or own_component, version) for field, version in named.items()}
+    return {(field.component, version) for field, version in named.items()}
 
 
 def releases_of(

@@ -7,30 +7,30 @@ node under another version needs the one for versions.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Final
 
-from controller.fleet.facts import Facts, exists
-from controller.fleet.layers.ranks import VERSION_PATH
+from controller.fleet.facts import exists
 from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.twin.drift_waivers import UPDATER_FIELD, VERSION_FIELD
-from controller.fleet.twin.effective import policies_along
-from controller.fleet.twin.software import Laid, may_change_versions, releases_in, releases_of
-from controller.readmodel.node_samples import laid_below
+from controller.fleet.twin.software import (
+    added_releases,
+    may_change_versions,
+    releases_in,
+    written_along,
+)
 from controller.replica.node_rules import (
     OPERATE,
     POLICIES,
-    POLICIES_AND_VERSIONS,
     VERSIONS,
     Permissions,
     check_autonomy,
-    permissions_to_declare,
 )
 from controller.rpc.facts.change import FactChange
 from controller.rpc.facts.checks import differs_except
-from controller.rpc.facts.rank_checks import raised_paths
+from controller.rpc.facts.revision_checks import history_before
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -41,7 +41,6 @@ from souverix.v1 import (
     lifecycle_pb2,
     node_pb2,
     policy_pb2,
-    rollout_pb2,
 )
 
 #: Returns the flags that a change needs.
@@ -57,6 +56,20 @@ def check_change(change: FactChange, declared: Permissions) -> None:
     check_autonomy(context, needs(change) if needs else declared, change.key.domain)
 
 
+def permissions_to_run(action: command_pb2.Action) -> Permissions:
+    """Returns the flags that a command or job needs. Applying the desired state needs none: it decides nothing."""
+    apply = action.apply_config
+    configures = apply.policy or any(
+        each.HasField("document") for each in apply.components.values()
+    )
+    return (POLICIES if configures else ()) + _versions_if(names_software(action))
+
+
+def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
+    """Returns the flags that are needed to approve, resume, retry or otherwise advance the rollout of a policy."""
+    return POLICIES + _versions_if(any(releases_in(each.spec) for each in history.revisions))
+
+
 def _versions_if(is_changed: bool) -> Permissions:
     return VERSIONS if is_changed else ()
 
@@ -66,29 +79,32 @@ def _sets_versions(change: FactChange) -> bool:
     return change.new is not None and releases_in(change.new) != declared
 
 
-def _renews_version(change: FactChange) -> bool:
-    """A version that is set to the value it had can beat a layer."""
-    return any(path[1] in (VERSION_FIELD, UPDATER_FIELD) for path in raised_paths(change))
-
-
-def _laid(change: FactChange) -> Laid:
-    return change.once(
-        Laid, lambda: laid_below(change.key.domain, change.after.state, change.nodes)
-    )
-
-
 def _of_policy(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
+    """Besides a new version, an edit can uncover another policy's version, or restart a stopped rollout of one."""
+    old, new = (written_along(facts, change.key.domain) for facts in (change.before, change.after))
+    history = history_before(change)
+    stable = releases_in(history.stable.spec) if history.stable else frozenset()
+    is_pending = change.new is not None and not releases_in(change.new) <= stable
     return POLICIES + _versions_if(
-        _sets_versions(change)
-        or (_renews_version(change) and _laid(change).lowest_rank is not None)
+        _sets_versions(change) or is_pending or may_change_versions(old, new)
     )
 
 
 def _of_desired_state(change: FactChange[node_pb2.DesiredState]) -> Permissions:
-    """Any field but the node's own version needs the flag for policies."""
-    sets_others = differs_except(VERSION_FIELD, change) or raised_paths(change) - {VERSION_PATH}
-    versions = _versions_if(_sets_versions(change) or _renews_version(change))
-    return versions + (POLICIES if sets_others else ())
+    """Any field except a component's version needs the flag for policies."""
+    sets_others = change.new is not None and _without_versions(change.old) != _without_versions(
+        change.new
+    )
+    return _versions_if(_sets_versions(change)) + (POLICIES if sets_others else ())
+
+
+def _without_versions(override: node_pb2.DesiredState | None) -> node_pb2.DesiredState:
+    result = copy.deepcopy(override or node_pb2.DesiredState())
+    for name in list(result.components):
+        result.components[name].ClearField("target_version")
+        if not result.components[name].ListFields():
+            del result.components[name]
+    return result
 
 
 def _of_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> Permissions:
@@ -96,19 +112,14 @@ def _of_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> Per
     return POLICIES if change.written.public_key or differs_except("public_key", change) else ()
 
 
-def _of_policy_order(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
-    """Other tags, another priority and a deletion can let the version of another policy count."""
-    old, new = (policies_along(facts, change.key.domain) for facts in (change.before, change.after))
-    return _versions_if(may_change_versions(old, new, _laid(change)))
-
-
 def _of_software(change: FactChange, target: str = "") -> Permissions:
     """Other tags, another policy or another domain (`target`) can bring a node under another version."""
     domain, subject, _ = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return ()
-    before = releases_of(change.before, domain, subject)
-    return _versions_if(bool(releases_of(change.after, target or domain, subject) - before))
+    return _versions_if(
+        bool(added_releases(change.before, change.after, subject, domain, target or domain))
+    )
 
 
 def _of_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> Permissions:
@@ -128,43 +139,10 @@ def _of_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> Permissions
     return OPERATE if change.old is None and change.written.spec.HasField("node_spec") else ()
 
 
-def _of_action(action: command_pb2.Action) -> Permissions:
-    """Applying the desired state needs no flag: it carries out what was decided."""
-    apply = action.apply_config
-    parts: list[command_pb2.ApplyConfig | command_pb2.ApplyComponent]
-    parts = [apply, *apply.components.values()]
-    configures = apply.policy or any(part.HasField("document") for part in parts)
-    return (POLICIES if configures else ()) + _versions_if(names_software(action))
-
-
-def _of_rollout(facts: Facts, spec: rollout_pb2.RolloutSpec) -> Permissions:
-    if spec.HasField("action"):
-        return _of_action(spec.action)
-    if spec.undoes:
-        # To undo an undoing is to roll out again.
-        _, owner, subject = spec.undoes.split("/", 2)
-        return POLICIES_AND_VERSIONS if declaration_of(facts, owner, subject).spec.undoes else ()
-    # A policy that nodes are brought under may have versions.
-    return POLICIES_AND_VERSIONS if spec.target.policy else permissions_to_declare(spec.target)
-
-
-def _of_rollout_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> Permissions:
-    return _of_rollout(change.after, change.new or change.old or rollout_pb2.RolloutSpec())
-
-
-def _of_order(change: FactChange[facts_pb2.RolloutOrder]) -> Permissions:
-    if change.written.action in (
-        rollout_pb2.ROLLOUT_ACTION_PAUSE,
-        rollout_pb2.ROLLOUT_ACTION_ABORT,
-    ):
-        return ()
-    return _of_rollout(change.after, declaration_of(change.after, *change.key[:2]).spec)
-
-
 #: Replaces the declared flags of some aspects.
 _NEEDS: Final[dict[Aspect, Needs]] = {
     aspects.ATTESTATION_BASELINE: _of_baseline,
-    aspects.POLICY: lambda change: _of_policy(change) + _of_policy_order(change),
+    aspects.POLICY: _of_policy,
     aspects.DESIRED_STATE: lambda change: _of_desired_state(change) + _of_software(change),
     aspects.NODE_SPEC: lambda change: OPERATE + _of_software(change),
     aspects.PLACEMENT: lambda change: OPERATE + _of_software(change, change.written.domain),
@@ -173,7 +151,6 @@ _NEEDS: Final[dict[Aspect, Needs]] = {
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MAKER: lambda change: () if change.new is None else POLICIES,
     aspects.JOIN_TOKEN: _of_join_token,
-    aspects.COMMAND: lambda change: _of_action(change.written.action),
-    aspects.ROLLOUT: _of_rollout_edit,
-    aspects.ROLLOUT_ORDER: _of_order,
+    aspects.COMMAND: lambda change: permissions_to_run(change.written.action),
+    aspects.JOB: lambda change: permissions_to_run(change.new.action) if change.new else (),
 }

@@ -32,10 +32,6 @@ class FactsAtMark:
         #: The keys that were written since, in order, each with its earlier values.
         self.replaced = proposal.replaced_since(mark)
 
-    def keep(self, key: Key) -> None:
-        """Keeps the values of a key that is about to be drafted."""
-        self.replaced.setdefault(key, self._proposal.siblings(key))
-
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values that a key had."""
         siblings = self.replaced.get(key)

@@ -5,39 +5,33 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from controller.fleet.facts import exists, resource_name
-from controller.fleet.rollout.ways_back import undoable_in, ways_back
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.facts import resource_name
+from controller.fleet.revisions.approvals import related_domains
+from controller.fleet.revisions.history import histories_in
+from controller.fleet.rollout.jobs import job_of
 from controller.fleet.supply.platforms import contents_of, payloads_of
 from controller.fleet.supply.release_index import Claim, ReleaseIndex, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from controller.fleet.twin.effective import (
     Level,
-    component_type_of,
-    declared_state,
-    policies_of,
-    versions_in,
 )
 from federation.events.aspects import (
     ACTUAL_STATE,
     DESIRED_STATE,
-    NODE_ATTEMPTS,
-    ROLLOUT,
-    ROLLOUT_RUN,
+    NODE_ASSIGNMENT,
+    POLICY_REVISION,
 )
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import State
-from souverix.v1 import rollout_pb2
-
-_ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+from souverix.v1 import command_pb2
 
 
 def use_of_release(state: State, release: Claim) -> str:
-    """Describes one thing in the release's domain or below that declares or runs its version, or whose undo would
-    lead to it; empty if there is none.
-    """
+    """Describes a policy revision, job or node in the release's subtree that needs it. Empty if there is none."""
     domains = live_subtree(state, release.domain)
-    uses = (find(state, domains, release) for find in (_declarations, _nodes, _attempts))
+    uses = (find(state, domains, release) for find in (_policies, _jobs, _nodes, _assignments))
     return next(chain.from_iterable(uses), "")
 
 
@@ -61,30 +55,20 @@ def use_of_payload(state: State, own_domain: str, digest: str) -> str:
     return ""
 
 
-def _declarations(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+def _policies(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    for history in chain.from_iterable(histories_in(state, each) for each in domains):
+        for revision in history.with_releases:
+            if _names(revision.spec, release):
+                earlier = "" if revision is history.latest else f"revision {revision.id} of "
+                yield f"{earlier}{history.name} declares version {release.version}"
+
+
+def _jobs(state: State, domains: list[str], release: Claim) -> Iterator[str]:
     for domain in domains:
-        for subject, _, policy in policies_of(state, domain):
-            if _names(policy, release):
-                yield f"{resource_name(domain, subject)} declares version {release.version}"
-        for subject in state.subjects_of(domain, "rollouts"):
-            rollout, run = (
-                ROLLOUT.read(state, domain, subject),
-                ROLLOUT_RUN.read(state, domain, subject),
-            )
-            if (
-                rollout is None
-                or not exists(state, domain, subject)
-                or (run and run.state in _ENDED)
-            ):
-                continue
-            apply = rollout.action.apply_config
-            sent = {"": apply.target_version} | {
-                n: p.target_version for n, p in apply.components.items()
-            }
-            if _names(rollout.target, release) or any(
-                covers(release, v, n) for n, v in sent.items()
-            ):
-                yield f"{resource_name(domain, subject)} declares version {release.version}"
+        for subject in state.subjects_of(domain, "jobs"):
+            job = job_of(state, resource_name(domain, subject))
+            if job and not job.marks.has_abort and _names(job.spec.action.apply_config, release):
+                yield f"{job.name} declares version {release.version}"
 
 
 def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
@@ -96,38 +80,38 @@ def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
             # The version appears literally in the events, so only those that contain it need decoding.
             if not any(each is not None and needle in each.raw for each in (desired, actual)):
                 continue
-            own = component_type_of(facts, domain, node.subject)
-            if actual is not None:
-                report = actual.body()
-                running = [
-                    (report.reported_version, own),
-                    *((c.version, c.name) for c in report.components),
-                ]
-                if any(covers(release, *each) for each in running):
-                    yield f"{node.subject} runs version {release.version}"
-            if desired is not None and _names(desired.body(), release, own):
+            if actual and any(covers(release, c.version, c.name) for c in actual.body().components):
+                yield f"{node.subject} runs version {release.version}"
+            if desired and _names(desired.body(), release):
                 yield f"{node.subject} is to run version {release.version}"
 
 
-def _attempts(state: State, domains: list[str], release: Claim) -> Iterator[str]:
-    facts, needle = Scan(state), release.version.encode()
-    for domain in domains:
-        undoable = undoable_in(state, domain)
-        for subject in (node.subject for node in nodes_in(facts, domain)):
-            records = facts.siblings(Key(domain, subject, NODE_ATTEMPTS))
-            if not any(needle in record.raw for record in records):
-                continue
-            own = component_type_of(facts, domain, subject)
-            # A layer stays after its rollout is deleted. So it counts only while nothing later overrides it.
-            if _names(declared_state(facts, domain, subject), release, own):
-                yield f"{subject} is to run version {release.version}"
-            for rollout, component, version in ways_back(facts, domain, subject, undoable):
-                if covers(release, version, component):
-                    yield f"an undo would take {subject} back to version {release.version}, until you delete {rollout}"
+def _assignments(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    """Finds nodes that pin a revision which their policy's history no longer retains, or would roll back to one."""
+    facts = Scan(state)
+    # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
+    needles = [each.encode() for each in _revisions_naming(facts, release)]
+    for domain in domains if needles else ():
+        assignments = Assignments(facts, domain)
+        for node in nodes_in(facts, domain):
+            writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
+            if any(needle in each.raw for each in writes for needle in needles) and any(
+                covers(release, version, name)
+                for name, version in assignments.of(node.subject).releases()
+            ):
+                yield f"{node.subject} has version {release.version} in its present or previous assignment"
 
 
-def _names(level: Level, release: Claim, own_component: str = "") -> bool:
+def _revisions_naming(facts: Scan, release: Claim) -> Iterator[str]:
+    for owner in related_domains(facts, release.domain):
+        for subject in facts.state.subjects_of(owner, "revisions"):
+            record = POLICY_REVISION.read(facts, owner, subject)
+            if record is not None and _names(record.spec, release):
+                yield subject.partition(".")[2]
+
+
+def _names(declared: Level | command_pb2.ApplyConfig, release: Claim) -> bool:
     return any(
-        covers(release, version, field.component or own_component)
-        for field, version in versions_in(level).items()
+        covers(release, declared.components[name].target_version, name)
+        for name in declared.components
     )

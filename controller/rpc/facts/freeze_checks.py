@@ -5,6 +5,10 @@ Whether a change waits for a freeze is decided when it is sent: `controller/flee
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
+from controller.auth.authorizer import Authorizer
+from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet.command.messages import changes_node
 from controller.fleet.twin.change_rules import (
@@ -13,43 +17,60 @@ from controller.fleet.twin.change_rules import (
     freezes_above,
 )
 from controller.fleet.twin.domain_rules import path_to
+from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.facts.change import FactChange
 from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 
 #: The role with which a person overrides the freezes of a domain.
 OVERRIDING_ROLE = Role.OPERATOR
+
+_OVERRIDING = "overriding a freeze without local emergencies"
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses an emergency that a freeze would hold back. Raises `AccessDenied`."""
     command = change.written
     if command.override_constraints and changes_node(command.action):
-        check_override(change, command.override_domain)
+        freezes = freezes_above(change.after, change.key.domain, command.override_domain)
+        for domain, reason in _active(freezes, change.after.wall_ms):
+            change.require(OVERRIDING_ROLE, domain, f"{_OVERRIDING}; {reason}")
 
 
-def check_override(change: FactChange, override_domain: str) -> None:
-    """Raises `AccessDenied` if a domain above `override_domain` is frozen now, and allows no local emergencies.
+def authorize_emergency(
+    context: WriteContext,
+    authorizer: Authorizer,
+    caller: Caller,
+    domain: str,
+    resource: str,
+    reason: str,
+) -> EmergencyOverride:
+    """Audits an emergency override for a policy or job in `domain`, and returns it.
 
-    The change would wait in any case. But in an emergency, people must learn this at once.
+    Raises `AccessDenied` if an active freeze is beyond the caller's roles. The change would wait in any case, but in an
+    emergency the caller must learn that immediately.
     """
-    for level in freezes_above(change.after, change.key.domain, override_domain):
-        _require_role_if_frozen(change, level, "overriding a freeze without local emergencies")
+    facts, topmost = context.proposal, authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+    for frozen, why in _active(freezes_above(facts, domain, topmost), facts.wall_ms):
+        authorizer.require(OVERRIDING_ROLE, f"{_OVERRIDING} ({why})", caller, frozen)
+    audit_override(context, caller, [domain], resource, reason)
+    return EmergencyOverride(reason=reason, domain=topmost, principal=caller.principal)
 
 
 def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Refuses to take a node out of a frozen domain without a role there. Raises `AccessDenied`."""
     if change.written.domain == change.key.domain:
         return
-    target_path = {
-        f"domains/{ancestor}" for ancestor in path_to(change.after, change.written.domain)
-    }
-    for level in freezes_above(change.after, change.key.domain):
-        if level.name not in target_path:
-            _require_role_if_frozen(change, level, "moving a node out of a freeze")
+    target_path = path_to(change.after, change.written.domain)
+    for domain, reason in _active(
+        freezes_above(change.after, change.key.domain), change.after.wall_ms
+    ):
+        if domain not in target_path:
+            change.require(OVERRIDING_ROLE, domain, f"moving a node out of a freeze; {reason}")
 
 
-def _require_role_if_frozen(change: FactChange, level: Level, action: str) -> None:
-    reasons = check_levels([level], change.after.wall_ms).reasons
-    if reasons:
-        domain = level.name.removeprefix("domains/")
-        change.require(OVERRIDING_ROLE, domain, f"{action}; {reasons[0]}")
+def _active(freezes: Iterable[Level], now_ms: int) -> Iterator[tuple[str, str]]:
+    """Yields the domain and the description of each freeze that is active."""
+    for level in freezes:
+        if reasons := check_levels([level], now_ms).reasons:
+            yield level.name.removeprefix("domains/"), reasons[0]

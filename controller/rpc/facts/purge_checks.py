@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from controller.fleet.facts import exists, resource_name
 from controller.fleet.twin.effective import (
     Level,
@@ -9,7 +11,7 @@ from controller.fleet.twin.effective import (
     effective_state_by,
     policies_along,
 )
-from controller.fleet.twin.software import uncovered_purge
+from controller.fleet.twin.software import stable_along, uncovered_purge, written_along
 from controller.rpc.facts.change import FactChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
@@ -22,14 +24,15 @@ def check_node(change: FactChange) -> None:
     domain, subject, aspect = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return
-    along = change.once((__name__, domain), lambda: policies_along(change.before, domain))
     own = DESIRED_STATE.read(change.before, domain, subject)
-    if any(_purges(each.spec) for each in along) or (own is not None and _purges(own)):
-        target = change.new.domain if aspect == PLACEMENT else domain
-        old = effective_state(change.before, domain, subject, along)
-        new = effective_state(change.after, target, subject)
-        if reason := uncovered_purge(old, new, [subject] if aspect == DESIRED_STATE else []):
-            raise WrongState(reason, subject=subject)
+    target = change.new.domain if aspect == PLACEMENT else domain
+    for read in (policies_along, stable_along):
+        along = change.once((read, domain), partial(read, change.before, domain))
+        if any(_purges(each.spec) for each in along) or (own is not None and _purges(own)):
+            old = effective_state(change.before, domain, subject, along)
+            new = effective_state(change.after, target, subject, read(change.after, target))
+            if reason := uncovered_purge(old, new, [subject] if aspect == DESIRED_STATE else []):
+                raise WrongState(reason, subject=subject)
 
 
 def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
@@ -37,7 +40,7 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     if change.old is None or not change.old.components:
         return
     name, tags = resource_name(*change.key[:2]), set(change.old.tags)
-    before, after = (policies_along(e, change.key.domain) for e in (change.before, change.after))
+    before, after = (written_along(e, change.key.domain) for e in (change.before, change.after))
     for other in (each for each in before if _purges(each.spec) or _purges(change.old)):
         pair, of_node = (name, other.name), tags.union(other.spec.tags)
         old, new = (

@@ -16,7 +16,6 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, exists
-from controller.fleet.layers.ranks import ranks_key
 from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.replica.node_rules import (
     Permissions,
@@ -30,9 +29,8 @@ from controller.rpc.facts import (
     freeze_checks,
     policy_checks,
     purge_checks,
-    rank_checks,
     release_checks,
-    rollout_checks,
+    revision_checks,
     secret_checks,
     severity_checks,
     supply_checks,
@@ -47,6 +45,7 @@ from federation.events.aspects import (
     DOMAIN_SPEC,
     ENDORSEMENT_KEY,
     EXISTENCE,
+    JOB,
     JOIN_TOKEN,
     LIFECYCLE,
     NODE_SPEC,
@@ -54,8 +53,6 @@ from federation.events.aspects import (
     POLICY,
     RELATIONSHIP,
     ROLE_BINDING,
-    ROLLOUT,
-    ROLLOUT_ORDER,
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Aspect, Key
@@ -83,7 +80,7 @@ class FactRule(NamedTuple):
 CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node, purge_checks.check_node),
     DESIRED_STATE: (
-        supply_checks.check_desired_state,
+        supply_checks.check_versions,
         policy_checks.check_desired_state,
         approval_checks.check_node,
         purge_checks.check_node,
@@ -119,26 +116,23 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
         severity_checks.check_artifact,
     ),
     POLICY: (
-        supply_checks.check_policy,
+        supply_checks.check_versions,
         policy_checks.check_policy,
-        approval_checks.check_policy,
-        approval_checks.check_named_policy,
         purge_checks.check_policy,
         secret_checks.check_domains,
         secret_checks.check_recovery_mode,
         severity_checks.check_versions,
+        revision_checks.record_revision,
     ),
-    ROLLOUT: (
-        supply_checks.check_rollout,
-        policy_checks.check_rollout,
-        rollout_checks.check_undo,
-        rollout_checks.check_edit,
+    JOB: (
+        supply_checks.check_command,
+        policy_checks.check_job,
         secret_checks.check_domains,
         secret_checks.check_recovery_mode,
-        severity_checks.check_versions,
+        severity_checks.check_command,
+        revision_checks.record_job_emergency,
     ),
-    ROLLOUT_ORDER: (rollout_checks.check_order,),
-    DOMAIN_SPEC: (fact_checks.check_domain_existence,),
+    DOMAIN_SPEC: (fact_checks.check_domain_existence, revision_checks.record_requirement),
     ROLE_BINDING: (fact_checks.check_binding,),
     SUPPLY_POLICY: (policy_checks.check_supply_policy,),
 }
@@ -213,9 +207,6 @@ class RuleCheck:
                 self._computed,
                 self._reviews,
             )
-            if key.aspect in (DESIRED_STATE, POLICY):
-                before.keep(ranks_key(key))
-                rank_checks.note_ranks(change)
             autonomy_checks.check_change(change, rule.permissions)
             for check in rule.checks:
                 check(change)

@@ -14,12 +14,12 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.supply.platforms import contents_of, sbom_for
 from controller.fleet.supply.trust import effective_policy
-from controller.fleet.twin.effective import component_type_of
 from controller.rpc.facts.change import FactChange
+from controller.rpc.facts.revision_checks import history_before
 from federation.errors import AboveSeverityLimit
-from federation.state.scan import Scan
+from federation.events.aspects import POLICY
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, job_pb2, rollout_pb2
 
 
 class ReviewNeeded(Exception):
@@ -47,26 +47,30 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
 
 
 def check_versions(change: FactChange[Any]) -> None:
-    """Refuses a version that is new in a desired state, a policy or a rollout."""
+    """Rejects a version that is new in an override or a policy. Rolling back to a stable revision is always allowed."""
     if change.new is None or not _has_limit(change):
         return
-    supply_policy, (domain, subject, _) = _supply_policy(change), change.key
-    own = component_type_of(change.after, domain, subject) if subject.startswith("nodes/") else ""
-    versions = versions_named(supply_policy, domain, change.new, own)
-    # Each value of a conflict may be in force somewhere.
-    for earlier in change.before.siblings(change.key) if change.old is not None else ():
-        versions -= versions_named(supply_policy, domain, earlier.body(), own)
+    supply_policy, domain = _supply_policy(change), change.key.domain
+    # Each value of a conflict may be in effect somewhere.
+    known = [each.body() for each in change.before.siblings(change.key) if change.old is not None]
+    if change.key.aspect == POLICY:
+        history = history_before(change)
+        is_undo = isinstance(change.request, rollout_pb2.ControlRolloutRequest)
+        known += (
+            r.spec for r in history.revisions if r is history.stable or (is_undo and r.is_stable)
+        )
+    versions = versions_named(supply_policy, domain, change.new)
+    for each in known:
+        versions -= versions_named(supply_policy, domain, each)
     _check(change, releases_of(supply_policy, domain, versions))
 
 
-def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
-    """Refuses a new command that names a version."""
-    command, domain = change.written, change.key.domain
-    if change.old is None and names_software(command.action) and _has_limit(change):
-        supply_policy, facts = _supply_policy(change), Scan(change.after.state)
-        for own in sorted({component_type_of(facts, domain, f"nodes/{n}") for n in command.nodes}):
-            versions = versions_named(supply_policy, domain, command.action, own)
-            _check(change, releases_of(supply_policy, domain, versions))
+def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
+    """Rejects a new command or job that names a version."""
+    if change.old is None and names_software(change.written.action) and _has_limit(change):
+        supply_policy, domain = _supply_policy(change), change.key.domain
+        versions = versions_named(supply_policy, domain, change.written.action)
+        _check(change, releases_of(supply_policy, domain, versions))
 
 
 def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:

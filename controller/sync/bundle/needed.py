@@ -7,29 +7,26 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.facts import exists
-from controller.fleet.rollout.wanted import report_of
-from controller.fleet.rollout.ways_back import undoable_in, ways_back
+from controller.fleet.revisions.history import histories_along
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.effective import (
     Level,
-    component_type_of,
     effective_state,
     effective_state_of_all,
     policies_along,
     versions_in,
 )
-from federation.events.aspects import ARTIFACT, ROLLOUT, ROLLOUT_RUN
+from federation.events.aspects import ARTIFACT
 from federation.state.scan import Scan
 from federation.state.state import State
-from souverix.v1 import artifact_pb2, release_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, release_pb2
 
 #: Nodes that are read before other tasks may run.
 NODES_PER_SLICE = 200
-
-_ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 
 class Content(NamedTuple):
@@ -52,7 +49,6 @@ class _Machine(NamedTuple):
 
 class _Wanted(NamedTuple):
     domain: str
-    #: Empty: not known, so it may be any that has the version.
     component: str
     version: str
     machine: _Machine
@@ -61,9 +57,8 @@ class _Wanted(NamedTuple):
 async def needed_in(state: State, root_domain: str) -> list[Content]:
     """Returns the contents of the versions that are desired in a domain and below.
 
-    These are the versions of the nodes known here, and those that policies and rollouts may bring to any node, and
-    those to which an undo would lead. A zone without a link may have nodes that are not known here yet: if none
-    is, it gets all platforms.
+    These are the desired, assigned and previous versions of the known nodes, and the versions that policies may bring
+    to any node. A disconnected zone may have nodes that are not known here yet; if none is known, it gets all platforms.
     """
     if next(iter(state.subjects_everywhere("artifacts")), None) is None:
         return []
@@ -72,20 +67,18 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
     wanted, machines = set[_Wanted](), defaultdict[str, set[_Machine]](set)
     for domain in domains:
         along, own = policies_along(state, domain), set[_Machine]()
-        undoable = undoable_in(state, domain)
         changing = {f.component for each in _targets(state, domain) for f in versions_in(each)}
-        async for facts, subject, machine in _nodes(state, domain):
+        async for node, machine in _nodes(state, domain, supply_policy):
             own.add(machine)
-            desired = effective_state(facts, domain, subject, along, supply_policy).desired
-            main = component_type_of(facts, domain, subject)
-            for declared, version in versions_in(desired).items():
-                wanted.add(_Wanted(domain, declared.component or main, version, machine))
-            for _, component, version in ways_back(facts, domain, subject, undoable):
-                wanted.add(_Wanted(domain, component, version, machine))
-            # Without a link, an attempt is heard of too late. Its way back will be what the node runs now.
-            for name in changing:
-                if running := report_of(facts, domain, subject).release(name)[0]:
-                    wanted.add(_Wanted(domain, name or main, running, machine))
+            desired = effective_state(
+                node.facts, domain, node.subject, along, supply_policy
+            ).desired
+            releases = node.releases() | {(f.component, v) for f, v in versions_in(desired).items()}
+            # A disconnected zone reports its steps too late. What a node runs now will be its rollback target.
+            releases |= {
+                (c.name, c.version) for c in node.report.actual.components if c.name in changing
+            }
+            wanted.update(_Wanted(domain, *each, machine) for each in releases)
         for ancestor in state.authority.path_of(domain) or (domain,):
             machines[ancestor] |= own
     wanted |= {
@@ -102,17 +95,26 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
 
 
 async def payloads_for_undo(state: State, root_domain: str) -> dict[str, str]:
-    """Returns the payloads that undos would need in a domain and below, each with a rollout that keeps it."""
-    wanted: dict[_Wanted, str] = {}
+    """Returns the payloads that rollbacks would need in a subtree, each with the policy or node that needs it."""
+    supply_policy, wanted = AdmissionPolicy(state, 0), dict[_Wanted, str]()
     for domain in list(state.authority.subtree_of(root_domain)):
-        if undoable := undoable_in(state, domain):
-            async for facts, subject, machine in _nodes(state, domain):
-                for rollout, component, version in ways_back(facts, domain, subject, undoable):
-                    wanted[_Wanted(domain, component, version, machine)] = rollout
-    supply_policy = AdmissionPolicy(state, 0)
+        histories, machines = histories_along(state, domain), set[_Machine]()
+        if all(len(each.revisions) < 2 for each in histories):
+            continue
+        async for node, machine in _nodes(state, domain, supply_policy):
+            machines.add(machine)
+            for release in node.releases() if node.record.pins else ():
+                wanted[_Wanted(domain, *release, machine)] = node.subject
+        wanted |= {
+            _Wanted(domain, field.component, version, machine): history.name
+            for history in histories
+            for revision in history.with_releases[1:]
+            for field, version in versions_in(revision.spec).items()
+            for machine in machines
+        }
     return {
-        digest: rollout
-        for each, rollout in wanted.items()
+        digest: user
+        for each, user in wanted.items()
         for content in _contents(supply_policy, each)
         for digest in payloads_of(content.of_platform)
     }
@@ -129,40 +131,38 @@ def declared_with(state: State, digests: Collection[str]) -> list[Content]:
     return _distinct(content for content in contents if content.is_among(digests))
 
 
-async def _nodes(state: State, domain: str) -> AsyncIterator[tuple[Scan, str, _Machine]]:
-    """Yields the subject and the platform of each node of a domain, with the facts to read it from."""
+async def _nodes(
+    state: State, domain: str, supply_policy: AdmissionPolicy
+) -> AsyncIterator[tuple[AssignedNode, _Machine]]:
+    """Yields each node of a domain with its platform."""
     for number, subject in enumerate([each.subject for each in nodes_in(state, domain)]):
         if not number % NODES_PER_SLICE:
             await asyncio.sleep(0)
             facts = Scan(state)
+            assignments = Assignments(facts, domain, supply_policy)
         platform = platform_of(facts, domain, subject)
-        yield facts, subject, _Machine(platform.architecture, platform.hardware_model)
+        yield assignments.of(subject), _Machine(platform.architecture, platform.hardware_model)
 
 
 def _targets(state: State, domain: str) -> Iterator[Level]:
-    """Yields what rollouts may still bring to the nodes of a domain."""
-    along = policies_along(state, domain)
-    for ancestor in state.authority.path_of(domain) or (domain,):
-        for subject in state.subjects_of(ancestor, "rollouts"):
-            spec = ROLLOUT.read(state, ancestor, subject)
-            run = ROLLOUT_RUN.read(state, ancestor, subject)
-            has_ended = run is not None and run.state in _ENDED
-            if spec is not None and not has_ended and exists(state, ancestor, subject):
-                yield spec.target
-                yield from (each.spec for each in along if each.policy == spec.target.policy)
+    """Yields the revisions that a rollout, a rollback or an approval may bring to the nodes of a domain."""
+    for history in histories_along(state, domain):
+        if history.is_staged or history.awaits_approval:
+            yield from (
+                each.spec for each in (history.latest, history.target, history.stable) if each
+            )
 
 
 def _contents(supply_policy: AdmissionPolicy, wanted: _Wanted) -> Iterator[Content]:
     domain, component, version, machine = wanted
-    for each in [component] if component else supply_policy.components_with(domain, version):
-        # Several artifacts can declare one release, each with some of its platforms.
-        for artifact in supply_policy.release_artifacts(domain, version, each):
-            spec = artifact.write.body()
-            if not machine.architecture:
-                yield from (Content(spec, one) for one in contents_of(spec))
-            elif content := content_for(spec, release_pb2.Platform(**machine._asdict())):
-                yield Content(spec, content)
-                break
+    # Several artifacts can declare one release, each with some of its platforms.
+    for artifact in supply_policy.release_artifacts(domain, version, component):
+        spec = artifact.write.body()
+        if not machine.architecture:
+            yield from (Content(spec, one) for one in contents_of(spec))
+        elif content := content_for(spec, release_pb2.Platform(**machine._asdict())):
+            yield Content(spec, content)
+            break
 
 
 def _distinct(contents: Iterator[Content]) -> list[Content]:

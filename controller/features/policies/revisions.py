@@ -1,0 +1,67 @@
+"""Describes a policy's revisions to clients."""
+
+from __future__ import annotations
+
+from controller.fleet.facts import Facts
+from controller.fleet.revisions.edits import domain_views
+from controller.fleet.revisions.gates import why_changed, why_unapproved
+from controller.fleet.revisions.history import PolicyHistory, Revision
+from souverix.v1 import policy_pb2
+
+
+def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistory) -> None:
+    """Fills in the revision status of a policy."""
+    policy.latest_revision, policy.current_revision, policy.stable_revision = (
+        each.id if each else "" for each in (history.latest, history.current, history.stable)
+    )
+    policy.awaits_approval = any(each.awaits_approval for each in domain_views(facts, history))
+    if (current := history.current) and current.is_aborted:
+        policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
+
+
+def revision_message(
+    facts: Facts, history: PolicyHistory, revision: Revision
+) -> policy_pb2.PolicyRevision:
+    """Returns one entry of a policy's history."""
+    record, marks = revision.record, revision.marks
+    state, reason = _state_of(facts, history, revision)
+    return policy_pb2.PolicyRevision(
+        id=revision.id,
+        spec=record.spec,
+        author=record.author,
+        create_time=record.create_time,
+        cause=record.cause,
+        deleted=record.deleted,
+        state=state,
+        reason=reason,
+        approver=marks.approval.approver if marks.approval else "",
+        release_digests=record.release_digests,
+        emergency_reason=marks.emergency.reason if marks.emergency else "",
+    )
+
+
+def _state_of(
+    facts: Facts, history: PolicyHistory, revision: Revision
+) -> tuple[policy_pb2.RevisionState, str]:
+    if revision.is_aborted:
+        return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
+    if revision is history.latest and not revision.is_approved:
+        return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(facts, history)
+    if revision is history.stable:
+        reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
+        return policy_pb2.REVISION_STATE_STABLE, reason
+    if revision is not history.current:
+        return (
+            policy_pb2.REVISION_STATE_SUPERSEDED,
+            "lost to a concurrent edit" if revision.is_loser else "",
+        )
+    reason = _stop_reason(revision) if revision.is_paused else why_changed(facts, revision)
+    return (
+        policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING,
+        reason,
+    )
+
+
+def _stop_reason(revision: Revision) -> str:
+    stop = revision.marks.stops[0]
+    return f"by {stop.principal}: {stop.reason}" if stop.reason else f"by {stop.principal}"

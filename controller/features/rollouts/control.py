@@ -1,0 +1,151 @@
+"""ControlRollout: authorizes and records what users do to the rollout of a policy or a job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import AccessDenied
+from controller.features.rollouts.status import rollout_message
+from controller.fleet.facts import Facts
+from controller.fleet.resource import POLICY, ResourceKind
+from controller.fleet.revisions import marks
+from controller.fleet.revisions.controls import control, stopped_by_user
+from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.rollout.jobs import Job, job_of
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_text
+from controller.replica.node_rules import check_autonomy, check_etag
+from controller.replica.writes import WriteContext
+from controller.rpc.facts.autonomy_checks import permissions_to_roll_out, permissions_to_run
+from controller.rpc.facts.freeze_checks import authorize_emergency
+from controller.rpc.services import Part
+from controller.rpc.writes import write
+from federation.errors import InvalidField, WrongState
+from federation.events.aspects import JOB
+from souverix.v1 import job_pb2
+from souverix.v1.rollout_pb2 import (
+    ROLLOUT_ACTION_ABORT,
+    ROLLOUT_ACTION_APPROVE,
+    ROLLOUT_ACTION_OVERRIDE,
+    ROLLOUT_ACTION_PAUSE,
+    ROLLOUT_ACTION_RETRY,
+    ROLLOUT_ACTION_UNDO,
+    ControlRolloutRequest,
+    ControlRolloutResponse,
+)
+
+_JOB = ResourceKind(job_pb2.Job, "jobs", JOB)
+
+#: These actions only protect the fleet, so a disconnected controller needs no autonomy for them.
+_STOPS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
+
+
+class RolloutControl(Part):
+    """The ControlRollout method of one replica."""
+
+    async def control_rollout(
+        self, request: ControlRolloutRequest, caller: Caller
+    ) -> ControlRolloutResponse:
+        """Approves, pauses, resumes, aborts, retries, undoes or overrides a rollout.
+
+        Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve, and
+        `WrongState` if the action does not apply.
+        """
+        is_job = request.name.split("/")[2:3] == [_JOB.collection]
+        kind = _JOB if is_job else POLICY
+        domain, subject = kind.named(request.name)
+        _validate(request, is_job=is_job)
+        revision = ""
+
+        def decide(context: WriteContext) -> None:
+            nonlocal revision
+            facts = context.proposal
+            check_domain(facts, domain)
+            check_etag(request.etag, kind.etag(facts, domain, subject), request.name)
+            if not is_job:
+                history = history_of(facts, domain, subject.partition("/")[2])
+                revision = self._control_policy(context, history, request, caller)
+                context.add_audit_details({"revision": revision})
+            elif job := job_of(facts, request.name):
+                _control_job(context, job, request)
+            else:
+                raise kind.missing(domain, subject)
+
+        def show(facts: Facts, reply: ControlRolloutResponse) -> None:
+            if rollout := rollout_message(facts, request.name):
+                reply.rollout.CopyFrom(rollout)
+            reply.revision = revision or reply.rollout.revision
+
+        reply: ControlRolloutResponse = await write(
+            self._replica, request, caller, domain, request.name, decide, show
+        )
+        return reply
+
+    def _control_policy(
+        self,
+        context: WriteContext,
+        history: PolicyHistory,
+        request: ControlRolloutRequest,
+        caller: Caller,
+    ) -> str:
+        facts, override_domain = context.proposal, ""
+        if request.action not in _STOPS:
+            check_autonomy(context, permissions_to_roll_out(history), history.owner)
+        if request.action == ROLLOUT_ACTION_APPROVE:
+            _require_second_user(caller.principal, history.authors, history.name)
+        elif request.action == ROLLOUT_ACTION_OVERRIDE:
+            override_domain = authorize_emergency(
+                context,
+                self._replica.authorizer,
+                caller,
+                history.owner,
+                history.name,
+                request.reason,
+            ).domain
+        return control(
+            facts, context.write, history, request, caller.principal, facts.wall_ms, override_domain
+        )
+
+
+def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
+    check_text(request.reason, "reason")
+    if not request.action:
+        raise InvalidField("action", "is required")
+    if is_job and request.action in (ROLLOUT_ACTION_UNDO, ROLLOUT_ACTION_OVERRIDE):
+        raise InvalidField("action", "applies only to policies; create another job instead")
+    if request.action == ROLLOUT_ACTION_OVERRIDE and not request.reason:
+        raise InvalidField("reason", "is required for an emergency override")
+    if request.skip_waves and request.action != ROLLOUT_ACTION_UNDO:
+        raise InvalidField("skip_waves", "applies only to an undo")
+
+
+def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest) -> None:
+    facts, principal = context.proposal, context.principal
+    if request.revision not in ("", job.revision):
+        raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
+    if job.marks.has_abort and request.action != ROLLOUT_ACTION_ABORT:
+        raise WrongState(
+            f"{job.name} was aborted, which is final; create another job", subject=job.name
+        )
+    if job.expire_ms <= facts.wall_ms:
+        raise WrongState(f"{job.name} has expired; create another job", subject=job.name)
+    if request.action in _STOPS:
+        draft = stopped_by_user(facts, job.rollout, request, principal, facts.wall_ms)
+    else:
+        check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
+        if request.action == ROLLOUT_ACTION_APPROVE:
+            _require_second_user(principal, [job.author], job.name)
+            draft = marks.approved(facts, job.rollout, principal, job.spec.strategy, facts.wall_ms)
+        else:
+            draft = marks.resumed(facts, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY)
+    if draft is not None:
+        context.write(*draft[0], draft[1])
+
+
+def _require_second_user(principal: str, authors: Collection[str], name: str) -> None:
+    if principal in authors:
+        raise AccessDenied(
+            f"{principal} is an author of this change to {name}; another user must approve it",
+            principal=principal,
+        )
