@@ -21,6 +21,7 @@ from starlette.routing import Match, Route
 
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
 from souverix.client.rollouts import nodes_in
+from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
 from souverix.console.desk import Desk, form_of
@@ -33,6 +34,7 @@ from souverix.console.pages import (
     authority,
     charts,
     commands,
+    comparison,
     conflicts,
     domains,
     enrollments,
@@ -77,7 +79,8 @@ PAGES: Mapping[str, PageLoader] = {
     "/domains/{domain}/vulnerabilities": vulnerabilities.list_vulnerabilities,
     "/domains/{domain}/vulnerabilities/{id}": software.show_vulnerability,
     "/domains/{domain}/rollouts": rollouts.list_rollouts,
-    "/domains/{domain}/rollouts/{rollout}": rollouts.show_rollout,
+    "/domains/{domain}/rollouts/{policy}": rollouts.show_rollout,
+    "/domains/{domain}/jobs/{job}": rollouts.show_rollout,
     "/replicas": replicas.show_replicas,
     "/nodes/{node}": node.show_node,
     "/nodes/{node}/packages": packages.find_packages,
@@ -151,6 +154,11 @@ class Renderer:
         )
         self._templates.globals |= {
             "nodes_in": nodes_in,
+            "rollout_address": rollouts.address_of,
+            "declared_versions": declared_versions,
+            "reported_versions": reported_versions,
+            "format_versions": format_versions,
+            "field_label": comparison.field_label,
             "rollout_state": rollouts.state_of,
             "rollout_cause": rollouts.cause_in,
             "frame": frame,

@@ -24,8 +24,8 @@ _SAFE_TYPES = {
 _SAFE_WORDS = {
     "ACTION", "COMMAND", "CONFLICT", "CONTROLLER", "DIGEST", "DOMAIN", "DURATION", "ETAG", "EVENTS", "FIELD", "FILTER",
     "FLAGS", "FREEZE", "FROM", "HEX", "ID", "ITEM", "KEY", "KIND", "LABEL", "LIMIT", "MEMBER", "MODE", "N", "NAME",
-    "NODE", "NUMBER", "OPTION", "PERCENT", "PURL", "REASON", "REGION", "REGISTER", "SCORE", "SELECTOR", "TAG", "TEXT",
-    "TIME", "TO", "TRANSITION", "UPDATER", "VALUE", "VERSION", "WAVE", "WINDOW", "ZONE",
+    "NODE", "NUMBER", "OPTION", "PERCENT", "PURL", "REASON", "REGION", "REGISTER", "REVISION", "SCORE", "SELECTOR",
+    "TAG", "TEXT", "TIME", "TO", "TRANSITION", "UPDATER", "VALUE", "VERSION", "WAVE", "WINDOW", "ZONE",
 }  # fmt: skip
 #: Options about the run itself, which the console decides.
 _OF_THE_RUN = re.compile("--(dry-run|yes|request-id|wait.*)")

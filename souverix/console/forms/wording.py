@@ -52,11 +52,15 @@ def field_of(line: CommandLine, form: Form, error: ClientError) -> str:
     names += _FLAG.findall(f"{error.message} {error.next_step}")
     if isinstance(error, Refused):
         path = re.findall(r"\w+", error.metadata.get("field", ""))
-        names += [name for name, each in line.options.items() if each.name in path]
+        names += [
+            name for name, each in line.options.items() if str(each.name).split("__")[-1] in path
+        ]
         # The controller does not say which of several filters is wrong.
         filters = [name for name in ("filter", "wave", "condition") if form.get(name)]
         if path == ["filter"] and len(filters) == 1:
             names += filters
+        if "target_version" in path:
+            names.append("version")
         if "configuration" in path:
             names.append("config")
         if error.code is StatusCode.ALREADY_EXISTS or "".join(path).endswith("_id"):

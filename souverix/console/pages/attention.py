@@ -30,6 +30,8 @@ _NODE = Step("Open the node", "/nodes/{id}")
 _AUTHORITY = Step("See who decides", "authority")
 _AUDIT = Step("Read the audit log", "audit")
 _CONTROLLERS = Step("See the controllers", "graph")
+_REVISIONS = Step("See the revisions", "rollouts/{id}")
+_POLICIES = Step("See the policies", "policies")
 _REPLICAS = Step("See the replicas", "/replicas")
 
 #: By the label of the kind. Other kinds are about a node, and lead to it.
@@ -42,13 +44,17 @@ STEPS = {
     "command unsuccessful": Step("See the answers", "/commands/{id}"),
     "conflict open": Step("Settle it", "conflicts?id={id}"),
     "rollout held": Step("See why", "rollouts/{id}"),
+    "policy degraded": Step("See why", "rollouts/{id}"),
+    "policy edit lost": _REVISIONS,
+    "secret restored": _REVISIONS,
+    "zone patch obsolete": Step("Open the policy", "policies/{id}"),
     "enrollment pending": Step("Review", "enrollments"),
     "TPM cleared": Step("See the enrollments", "enrollments?show=all"),
     "TPM replaced": Step("Review", "enrollments"),
     "node cloned": Step("Review", "enrollments"),
     "artifact held back": Step("See the artifacts", "artifacts"),
     "artifact content missing": Step("See the artifacts", "artifacts"),
-    "secret key lost": Step("See the policies", "policies"),
+    "secret key lost": _POLICIES,
     "vulnerability": Step("See the vulnerabilities", "vulnerabilities"),
     "revoked caller": Step("See the revocations", "revocations"),
     "log set back": Step("See the conflicts", "conflicts"),
@@ -88,6 +94,10 @@ _GROUP_STEPS = {
     "command unsuccessful": Step("See the commands", "commands"),
     "conflict open": Step("Settle them", "conflicts"),
     "rollout held": Step("See the rollouts", "rollouts"),
+    "policy degraded": _POLICIES,
+    "policy edit lost": _POLICIES,
+    "secret restored": _POLICIES,
+    "zone patch obsolete": _POLICIES,
     "writes not moved": _AUDIT,
 }
 
@@ -107,14 +117,14 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
     kind, base = label(item, "kind"), f"/domains/{item.domain}/"
     if kind == "vulnerability":
         match shlex.split(item.next_step)[1:]:
-            case ["create", "rollout", name, *options] if back:
-                form = {"domain": item.domain, "id": short_name(name), "back": back}
-                form |= zip(
-                    (each.removeprefix("--") for each in options[::2]), options[1::2], strict=False
-                )
-                return Step("Roll out the fix", f"/do/start-rollout?{urlencode(form)}")
+            case ["create" | "set" as verb, "policy", name, *options] if back:
+                return Step("Roll out the fix", _policy_form(verb, name, options, back))
+            case ["set", "desired-state", node, *_]:
+                return Step(_NODE.text, f"/nodes/{quote(node)}")
             case ["rollout", "status", name]:
-                return Step("See the rollout", f"{base}rollouts/{quote(short_name(name))}")
+                owner, _, policy = name.partition("/")
+                share = policy if owner == item.domain else f"{owner}.{policy}"
+                return Step("See the rollout", f"{base}rollouts/{quote(share)}")
             case ["get", "affected-nodes", vulnerability, *_]:
                 return Step("See the nodes", f"{base}vulnerabilities/{quote(vulnerability)}")
     is_of_nodes = all(each.startswith("nodes/") for each in item.examples or [item.resource])
@@ -128,8 +138,22 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
     step = (_GROUP_STEPS.get(kind) if item.examples else None) or STEPS.get(kind, _CONTROLLERS)
     if is_of_nodes and (step is _CONTROLLERS or (step.address.startswith("/do/") and not back)):
         step = _NODE
+    if "jobs" in item.resource.split("/")[-2:-1] and kind == "rollout held" and not item.examples:
+        step = step._replace(address="jobs/{id}")
     address = step.address.format(id=quote(short_name(item.resource)), back=quote(back))
     return Step(step.text, address if address.startswith("/") else base + address)
+
+
+def _policy_form(verb: str, name: str, options: list[str], back: str) -> str:
+    """Returns the address of the form that is equivalent to a `create policy` or `set policy` command."""
+    domain, _, policy = name.partition("/")
+    action, form = "create-policy", {"domain": domain, "id": policy}
+    if verb == "set":
+        action, form = "change-version", {"name": f"domains/{domain}/policies/{policy}"}
+    for option, value in zip(options[::2], options[1::2], strict=False):
+        field = option.removeprefix("--")
+        form[field] = f"{form[field]}\n{value}" if field in form else value
+    return f"/do/{action}?{urlencode(form | {'back': back})}"
 
 
 def _filter_of(item: attention_pb2.AttentionItem) -> str:

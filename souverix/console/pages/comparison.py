@@ -25,7 +25,7 @@ class Row(NamedTuple):
     actual: str
     #: How serious the difference is. Empty: there is none.
     severity: str = ""
-    #: Name of the node, policy or rollout that declares the desired value. Empty: none does.
+    #: Name of the node or policy that declares the desired value. Empty: none does.
     source: str = ""
     #: Field for the page that explains the desired value; empty if there is none.
     why: str = ""
@@ -47,6 +47,17 @@ class Comparison(NamedTuple):
     same: list[Row]
     #: Further fields of the configuration that differ. The controller names only the first ones.
     more_count: int
+
+
+def field_label(path: str) -> str:
+    """Shortens the path of a component's field for display, to "sip version" or "sip:log.level"."""
+    match = re.fullmatch(
+        r'components\.("[^"]+"|[^.]+)\.(?:configuration\.(.+)|(?:target_)?(.+))', path
+    )
+    if match is None:
+        return path
+    component = match[1].strip('"')
+    return f"{component}:{match[2]}" if match[2] else f"{component} {match[3]}"
 
 
 def compare(node: node_pb2.Node) -> Comparison:
@@ -71,9 +82,9 @@ def compare(node: node_pb2.Node) -> Comparison:
 
 def _differences(node: node_pb2.Node) -> Iterator[Row]:
     drift = node.drift
-    if "target_version" in drift.unknown_fields:
-        desired = node.effective_desired_state.desired_state.target_version
-        yield Row("version", desired, "", "not reported")
+    for name, spec in sorted(node.effective_desired_state.desired_state.components.items()):
+        if (path := _path(name, "target_version")) in drift.unknown_fields:
+            yield Row(path, spec.target_version, "", "not reported")
     for version in drift.version_drifts:
         yield _version(version)
     for component in drift.component_drifts:
@@ -101,7 +112,8 @@ def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
 
 
 def _version(version: drift_pb2.VersionDrift) -> Row:
-    return Row("version", version.desired, _actual(version), label(version, "severity"))
+    path = _path(version.component, "target_version")
+    return Row(path, version.desired, _actual(version), label(version, "severity"))
 
 
 def _component(component: drift_pb2.ComponentDrift) -> Row:
@@ -120,7 +132,8 @@ def _configuration(field: drift_pb2.ConfigDifference) -> Row:
         _text(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
         for side in ("desired", "actual")
     )
-    return Row(f"configuration.{field.field}", desired, actual, label(field, "severity"))
+    path = _path(field.component, f"configuration.{field.field}")
+    return Row(path, desired, actual, label(field, "severity"))
 
 
 def _policy(policy: drift_pb2.PolicyDrift) -> Row:
@@ -134,13 +147,28 @@ def _value(value: drift_pb2.ValueDrift) -> Row:
 
 
 def _declared(node: node_pb2.Node) -> Iterator[Row]:
-    """Yields the version and each field of the configuration, whether they differ or not."""
-    desired, actual = node.effective_desired_state.desired_state, node.actual_state
-    if desired.target_version or actual.reported_version:
-        yield Row("version", desired.target_version or "any", actual.reported_version)
-    wanted, found = (_fields(state.configuration) for state in (desired, actual))
-    for path in sorted(wanted | found):
-        yield Row(f"configuration.{path}", wanted.get(path, ""), found.get(path, ""))
+    """Yields the version and each configuration key of every component, whether they differ or not."""
+    declared = node.effective_desired_state.desired_state.components
+    reported = {each.name: each for each in node.actual_state.components}
+    for name in sorted({*declared, *reported}):
+        desired = declared.get(name, node_pb2.ComponentSpec())
+        actual = reported.get(name, node_pb2.ComponentState())
+        if desired.target_version or actual.version:
+            yield Row(
+                _path(name, "target_version"), desired.target_version or "any", actual.version
+            )
+        wanted, found = _fields(desired.configuration), _fields(actual.configuration)
+        for key in sorted(wanted | found):
+            yield Row(_path(name, f"configuration.{key}"), wanted.get(key, ""), found.get(key, ""))
+
+
+def _path(component: str, field: str) -> str:
+    return f"components.{_spelled(component)}.{field}"
+
+
+def _spelled(name: str) -> str:
+    """Returns a name as controllers spell it in a path."""
+    return name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
 
 
 def _fields(configuration: Message) -> dict[str, str]:
@@ -150,10 +178,7 @@ def _fields(configuration: Message) -> dict[str, str]:
 
 def _flat(document: Mapping[str, Any], above: str) -> Iterator[tuple[str, str]]:
     for name, value in document.items():
-        # As controllers spell paths.
-        path = above + (
-            name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
-        )
+        path = above + _spelled(name)
         if isinstance(value, dict) and value:
             yield from _flat(value, f"{path}.")
         else:
@@ -173,9 +198,9 @@ def _is_listed(field: str, listed: set[str]) -> bool:
 
 def _with_source(row: Row, sources: Mapping[str, str]) -> Row:
     """Adds who declares the desired value, and where this is explained."""
-    field = "target_version" if row.field == "version" else row.field
-    whole = "configuration" if field.startswith("configuration.") else field
-    if whole not in sources:
+    field = row.field
+    whole = min((each for each in sources if _is_listed(field, {each})), key=len, default="")
+    if not whole:
         return row
     # A key that nothing declares has no source, but its page says so.
     source = sources.get(field, sources[whole]) if row.desired else ""

@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.client.rollouts import is_job
 from souverix.client.software import brought_by, software_of
 from souverix.console.display import label, parse_time
 from souverix.console.forms.action import Offer, denial_reason
@@ -92,7 +93,7 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "compared": compare(node),
         "installed": software_of(node),
         "writer": next(writers, ""),
-        "attempts": [(each, brought_by(each)) for each in node.attempts],
+        "steps": [(each, brought_by(each)) for each in node.steps],
         "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
         "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
@@ -131,7 +132,7 @@ async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> dict[str, rollo
     )
     above = {domain for each in placed.domains for domain in each.path}
     return {
-        f"domains/{each.domain}/rollouts/{each.id}": each
+        f"domains/{each.domain}/{'jobs' if is_job(each) else 'policies'}/{each.id}": each
         for each in (listed.rollouts if listed else ())
         if each.domain in above
     }

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client.software import format_versions, reported_versions
 from souverix.console.display import label, parse_time
 from souverix.console.forms.action import Offer, denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
@@ -21,7 +22,7 @@ COLUMNS: Columns = {
     "Domain": lambda node: node.domain,
     "Connectivity": lambda node: label(node.connectivity.link, "mode") or "unknown",
     "Phase": lambda node: label(node.lifecycle, "phase"),
-    "Version": lambda node: node.actual_state.reported_version,
+    "Version": lambda node: format_versions(reported_versions(node.actual_state)),
     "Last reported health": lambda node: label(node.actual_state.runtime, "health") or "unknown",
     "Drift": lambda node: label(node.drift, "state") or "unknown",
     "As of": lambda node: node.drift.last_sync_time,

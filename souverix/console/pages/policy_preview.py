@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from souverix.client import AsyncClient
+from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.console.forms.action import Outcome, Panel
 from souverix.v1 import domain_pb2, policy_pb2
 
@@ -17,16 +18,17 @@ async def _load(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
     else:
         policy = outcome.reply.policy
         request = policy_pb2.PreviewPolicyRequest(name=policy.name, spec=policy.spec)
-    if isinstance(write, policy_pb2.UpdatePolicyRequest):
-        request.renewed_fields.extend(write.renewed_fields)
-        if "spec.target_version" in write.update_mask.paths:
-            request.renewed_fields.append("target_version")
     home = await client.call(domain_pb2.GetDomainRequest(name=request.name.rsplit("/", 2)[0]))
     found = await client.call(request)
     # The person confirms this number. That of a partial preview differs from call to call.
     is_partial = found.examined_node_count < found.node_count
     outcome.node_count = found.node_count if is_partial else found.changed_node_count
-    return {"found": found, "home": home.domain}
+    return {
+        "found": found,
+        "home": home.domain,
+        "describe_update": describe_update,
+        "vulnerability_lines": vulnerability_lines,
+    }
 
 
 PREVIEW = Panel("policy-preview", _load)

@@ -6,29 +6,23 @@ import asyncio
 import json
 import re
 from collections.abc import Mapping
+from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
-from souverix.client import AsyncClient
-from souverix.client.rollouts import describe_content, nodes_in, not_updated_in, versions_of
+from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client.rollouts import is_job, nodes_in, not_updated_in, updated_in
 from souverix.console.display import label, sentence
-from souverix.console.forms.action import Offer, denial_reason
+from souverix.console.forms.action import denial_reason
 from souverix.console.lists import Columns, paged
 from souverix.console.view import View
-from souverix.v1 import advice_pb2, rollout_pb2
+from souverix.v1 import job_pb2, policy_pb2, rollout_pb2
 
-#: States in which a rollout changes nothing any more.
-FINISHED = ("completed", "aborted")
+#: Number of revisions on a rollout's page.
+MAX_REVISIONS = 20
 
-#: In which states of a rollout each action makes sense.
-ACTION_STATES = {
-    "approve-rollout": ("waiting", "running", "paused", "tail", "completed"),
-    "pause-rollout": ("", "running", "tail"),
-    "resume-rollout": ("paused",),
-    "retry-rollout": ("running", "paused", "tail", "completed"),
-    "undo-rollout": ("running", "paused", "tail", *FINISHED),
-    "abort-rollout": ("", "waiting", "running", "paused", "tail", "completed"),
-}
+#: The actions on a rollout, in display order.
+CONTROLS = ("approve", "pause", "resume", "retry", "abort", "undo")
 
 _COLUMNS: Columns = {
     "Rollout": lambda each: each.id,
@@ -36,9 +30,10 @@ _COLUMNS: Columns = {
     "Counted in": lambda each: each.share_domain or each.domain,
     "State": lambda each: label(each, "state"),
     "Since": lambda each: each.state_time,
-    "Version": versions_of,
+    "Revision": lambda each: each.revision,
+    "Content": lambda each: each.summary,
     "Nodes": lambda each: nodes_in(*each.waves),
-    "Updated": lambda each: sum(wave.succeeded for wave in each.waves),
+    "Updated": lambda each: updated_in(*each.waves),
     "Others": lambda each: not_updated_in(each.waves),
     "Reason": lambda each: each.reason,
 }
@@ -63,11 +58,13 @@ async def list_rollouts(
 ) -> View:
     """Lists the rollouts of a domain and below, and those above that update its nodes. Running ones come first."""
     domain = path["domain"]
-    rollouts, denial = await asyncio.gather(
+    rollouts, policy_denial, job_denial = await asyncio.gather(
         paged(client, rollouts_request(domain), query, _COLUMNS),
-        denial_reason(client, "RolloutService/CreateRollout", domain),
+        denial_reason(client, "PolicyService/CreatePolicy", domain),
+        denial_reason(client, "JobService/CreateJob", domain),
     )
-    values = {"domain": domain, "rollouts": rollouts, "offers": [Offer("start-rollout", denial)]}
+    denials = {"policy": policy_denial, "job": job_denial}
+    values = {"domain": domain, "rollouts": rollouts, "denials": denials}
     return View("rollouts", "Rollouts", values, (domain,))
 
 
@@ -78,14 +75,21 @@ def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsReq
     )
 
 
+def address_of(name: str) -> str:
+    """Returns the address of the rollout page for the name of a policy, a job or a share."""
+    _, domain, collection, id = name.split("/")
+    return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{id}"
+
+
 async def show_rollout(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
-    """Shows how far a rollout or a share is, why it has paused, what helps, and which nodes are not updated."""
-    name = f"domains/{path['domain']}/rollouts/{path['rollout']}"
+    """Shows the rollout of a policy or a job: its progress, its pending nodes, and the available actions."""
+    subject = f"jobs/{path['job']}" if "job" in path else f"policies/{path['policy']}"
+    name = f"domains/{path['domain']}/{subject}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     method = "GetRollout" if rollout.share_domain else "ControlRollout"
-    nodes, denial = await asyncio.gather(
+    nodes, denial, source, revisions = await asyncio.gather(
         paged(
             client,
             rollout_pb2.ExplainRolloutRequest(name=name),
@@ -95,38 +99,66 @@ async def show_rollout(
             total=lambda reply: reply.node_count,
         ),
         denial_reason(client, f"RolloutService/{method}", rollout.domain),
+        _source_of(client, rollout),
+        _revisions_of(client, rollout),
     )
-    report = nodes.reply
-    spec = MessageToDict(rollout.spec, preserving_proto_field_name=True)
+    spec = MessageToDict(source.spec, preserving_proto_field_name=True) if source else {}
     values = {
         "rollout": rollout,
-        "report": report,
+        "is_job": is_job(rollout),
+        "source": source,
+        "revisions": revisions,
+        "report": nodes.reply,
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
-        "contents": list(map(describe_content, rollout.contents)),
         "denial": denial,
-        "actions": [each for each in ACTION_STATES if not why_in_vain(each, rollout, report)],
+        "controls": [each for each in CONTROLS if not why_ineffective(each, rollout)],
     }
     return View("rollout", f"Rollout {rollout.id}", values, (path["domain"],))
 
 
-def why_in_vain(
-    action: str, rollout: rollout_pb2.Rollout, report: rollout_pb2.ExplainRolloutResponse
-) -> str:
-    """Returns why one of `ACTION_STATES` would do nothing for a rollout as it is, or an empty text."""
-    if label(rollout, "state") not in ACTION_STATES[action]:
-        return f"it is {state_of(rollout).lower()}"
-    if action == "resume-rollout" and report.advice == advice_pb2.ADVICE_UNSAFE:
-        return f"it would stay paused. {cause_in(report.reasons[0])}"
-    if action == "undo-rollout" and rollout.spec.HasField("action"):
-        return "what its nodes did cannot be undone"
-    if action == "approve-rollout" and not rollout.awaits_approval:
-        return "it awaits no approval"
-    if action == "retry-rollout" and not any(
-        w.failed or w.stuck or w.skipped for w in rollout.waves
-    ):
-        return "no node has failed, is unhealthy or was skipped"
-    return ""
+async def _source_of(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
+    """Returns the policy or job, or None for a share or a deleted policy."""
+    if rollout.share_domain:
+        return None
+    if is_job(rollout):
+        return (await client.call(job_pb2.GetJobRequest(name=rollout.name))).job
+    try:
+        return (await client.call(policy_pb2.GetPolicyRequest(name=rollout.name))).policy
+    except Refused as error:
+        if error.code is not StatusCode.NOT_FOUND:
+            raise
+        return None
+
+
+async def _revisions_of(
+    client: AsyncClient, rollout: rollout_pb2.Rollout
+) -> list[policy_pb2.PolicyRevision]:
+    if rollout.share_domain or is_job(rollout):
+        return []
+    request = policy_pb2.ListPolicyRevisionsRequest(name=rollout.name, page_size=MAX_REVISIONS)
+    return list((await client.call(request)).revisions)
+
+
+def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
+    """Returns why one of `CONTROLS` would have no effect on a rollout, or an empty string."""
+    state = label(rollout, "state")
+    if control == "approve":
+        return "" if rollout.awaits_approval else "it is not awaiting approval"
+    if control == "undo":
+        return "a job cannot be undone" if is_job(rollout) else ""
+    if not rollout.HasField("strategy"):
+        return "the policy has no strategy"
+    has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
+    is_job_over = is_job(rollout) and state in ("aborted", "expired")
+    is_effective = {
+        "pause": state in ("", "running", "tail"),
+        "resume": state == "paused",
+        "retry": (has_failures or state in ("paused", "aborted")) and not is_job_over,
+        "abort": state in ("", "running", "paused")
+        or (is_job(rollout) and state in ("waiting", "tail")),
+    }[control]
+    return "" if is_effective else f"it is {state_of(rollout)}"
 
 
 def state_of(rollout: rollout_pb2.Rollout) -> str:
@@ -138,7 +170,7 @@ def state_of(rollout: rollout_pb2.Rollout) -> str:
 
 def cause_in(reason: str) -> str:
     """Returns a controller's reason as a sentence, without the advice for which a page has buttons."""
-    cause = re.split(r"; (?:declare another target|resume it$|see `|use --)", sentence(reason))[0]
+    cause = re.split(r"; (?:resume it$|see `|use --|[^;]*`)", sentence(reason))[0]
     # Other reasons begin with an id, whose case matters.
     if re.match(r"(all|another|at|its?|no|node|the|wave) ", cause):
         cause = cause[0].upper() + cause[1:]

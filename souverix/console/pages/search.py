@@ -14,7 +14,7 @@ from souverix.console.display import parse_time
 from souverix.console.lists import Columns, Listing, sliced
 from souverix.console.pages.domains import site_of
 from souverix.console.pages.nodes import page_of_nodes, quoted
-from souverix.console.pages.rollouts import rollouts_request, state_of
+from souverix.console.pages.rollouts import address_of, rollouts_request, state_of
 from souverix.console.view import View, if_understood
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2
 
@@ -127,6 +127,8 @@ async def _nodes_with_package(client: AsyncClient, top: str, name: str) -> int:
 
 
 def _words(resource: Any) -> str:
+    if not hasattr(resource, "spec"):
+        return str(resource.id)
     labels = map("=".join, getattr(resource.spec, "labels", {}).items())
     return "\n".join([resource.id, _title(resource), *getattr(resource.spec, "tags", ()), *labels])
 
@@ -137,6 +139,8 @@ def _title(resource: Any) -> str:
 
 def _match(resource: Any) -> Match:
     kind = resource.DESCRIPTOR.name
+    if kind == "Rollout":
+        address = address_of(resource.name)
+        return Match(kind, resource.id, "", resource.domain, state_of(resource), address)
     domain = "".join(resource.path[-2:-1]) if kind == "Domain" else resource.domain
-    state = state_of(resource) if kind == "Rollout" else ""
-    return Match(kind, resource.id, _title(resource), domain, state, f"/{resource.name}")
+    return Match(kind, resource.id, _title(resource), domain, "", f"/{resource.name}")

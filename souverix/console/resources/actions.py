@@ -12,7 +12,7 @@ from souverix.cli.resources import Resource
 from souverix.client import AsyncClient
 from souverix.console.forms.action import Action, Field, Outcome, Panel, pinned
 from souverix.console.forms.command_line import is_safe, safe_options
-from souverix.console.pages import policy_preview, rollout_actions
+from souverix.console.pages import policy_preview
 from souverix.console.resources.editing import Editor
 from souverix.console.resources.fields import fields_of, prose
 from souverix.v1 import access_pb2
@@ -56,11 +56,10 @@ _ACCESS = Panel("access-preview", _access)
 #: What some forms have beyond their declaration, as fields of `Action`.
 _REFINED: dict[str, dict[str, Any]] = {
     "create-policy": {
-        "description": "A policy gives a version and a configuration to the nodes of this domain and below.",
+        "description": "A policy declares versions and configurations for the nodes of this domain and below.",
         "preview": policy_preview.PREVIEW,
     },
-    "create-rollout": {"preview": rollout_actions.PLAN},
-    "edit-rollout": {"preview": rollout_actions.PLAN},
+    "create-job": {"description": "A job runs a command once on each selected node, in waves."},
     "edit-policy": {"preview": policy_preview.PREVIEW},
     "delete-policy": {"preview": policy_preview.PREVIEW},
     "create-role-binding": {

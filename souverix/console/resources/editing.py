@@ -11,6 +11,7 @@ from typing import Any
 import click
 from google.protobuf.json_format import MessageToDict
 
+from souverix.cli.commands.fleet.strategy import format_wave, read_wave
 from souverix.cli.component_options import COMPONENT_FIELDS
 from souverix.cli.options import plain
 from souverix.cli.output.json_yaml import read_flag_value
@@ -22,6 +23,7 @@ from souverix.console.forms.action import Draft, Field, Form, lines_of
 from souverix.console.resources.fields import fields_of
 from souverix.formatting import enum_name, format_exact_duration, whole_numbers
 from souverix.trust.secret_values import PREFIX
+from souverix.v1.rollout_pb2 import RolloutWave
 
 #: Stands for an encrypted value. As long as its line stays, the value does.
 SECRET = "(secret)"  # noqa: S105 it hides one
@@ -57,7 +59,8 @@ class Editor:
         before, wanted = now, now
         if form.get("before"):
             before = self._read(form["before"])
-            wanted = {n: self._merged(n, before[n], lines_of(form[n]), now[n]) for n in now}
+            typed = {n: _with_component(resource.spec, n, lines_of(form[n])) for n in now}
+            wanted = {n: self._merged(n, before[n], typed[n], now[n]) for n in now}
         changed = [name for name in now if wanted[name] != now[name]]
         values: dict[str, list[str]] = {}
         for name in changed:
@@ -126,12 +129,17 @@ class Editor:
 
     def _lines(self, spec: Any, name: str) -> list[str] | None:
         """Returns the value of a field as its option takes it, or None if a form cannot edit it."""
-        target, parameter = getattr(spec, "target", spec), str(self._options[name].name)
         if name == "config" and "unset-config" in self._options:
-            values = flattened(whole_numbers(MessageToDict(target.configuration)))
-            return [f"{key}={text}" for key, text in values if _is_plain(key.replace(".", ""))]
-        if part := COMPONENT_FIELDS.get(parameter):
-            parts = {key: getattr(each, part) for key, each in target.components.items()}
+            return [
+                f"{component}:{key}={text}"
+                for component, each in sorted(spec.components.items())
+                for key, text in flattened(whole_numbers(MessageToDict(each.configuration)))
+                if _is_plain(key.replace(".", ""))
+            ]
+        if name == "wave":
+            return list(map(_wave, spec.strategy.waves))
+        if part := COMPONENT_FIELDS.get(str(self._options[name].name)):
+            parts = {key: getattr(each, part) for key, each in spec.components.items()}
             return [f"{key}={text}" for key, text in sorted(parts.items()) if text]
         if not (found := field_of(spec, self._options[name])):
             return None
@@ -162,6 +170,25 @@ def flattened(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[s
             yield from flattened(value, f"{key}.")
         else:
             yield key, _text(value)
+
+
+def _with_component(spec: Any, name: str, lines: list[str]) -> list[str]:
+    """Adds the only component's name to lines that omit it, so that they replace the lines that were shown."""
+    if len(components := list(getattr(spec, "components", ()))) != 1:
+        return lines
+    if name == "version":
+        return [each if "=" in each else f"{components[0]}={each}" for each in lines]
+    if name == "config":
+        return [each if ":" in _key(each) else f"{components[0]}:{each}" for each in lines]
+    return lines
+
+
+def _wave(wave: RolloutWave) -> str:
+    line = format_wave(wave)
+    with suppress(BadInput):
+        if read_wave(line) == wave:
+            return line
+    return f"{json.dumps(line)} {INEXACT}"
 
 
 def _item(*parts: str) -> str:

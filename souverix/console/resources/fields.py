@@ -23,14 +23,14 @@ _COMMON = {
     "node-tag",
     "tag",
 }
-_COMMON |= {"digest", "filter", "target-version"}
+_COMMON |= {"digest", "filter", "version", "wave", "action"}
 
 #: Options that only help other options, or say again what another one says.
 _LEFT_OUT = {"etag", "key-holder", "no-upload", "reason", "selector", "unset", "unset-config"}
 
 #: Labels and hints, where the name or the help of an option would not do.
 _WORDS = {
-    "config": ("Configuration", "One value a line, such as log.level=info. Do not enter secrets here."),
+    "config": ("Configuration", "One value a line, such as sip:log.level=info. Do not enter secrets here."),
     "config-mode": ("Other configurations", "Merge keeps the values that weaker policies give. Replace drops them."),
     "digest": ("Digest", "Of its content, as sha256:…. Only the command line can upload the content."),
     "enforced": ("Enforced", "Domains below cannot override it."),
@@ -41,7 +41,7 @@ _WORDS = {
     "member": ("Who", "One a line: user:alice for a certificate, oidc:alice@corp or group:noc@corp for a sign-in."),
     "min-battery": ("Least battery charge, in %", ""),
     "node-tag": ("Only nodes with these tags", "One a line. Without any, it is for all nodes."),
-    "policy-version": ("Revision", "Your own label for this state of the policy, such as v2.1."),
+    "policy-version": ("Policy label", "Your own label for this state of the policy, such as v2.1."),
     "purl": ("Package URL", ""),
     "requires-online": ("Only while online", ""),
     "role": (
@@ -49,8 +49,9 @@ _WORDS = {
         "A viewer reads. An operator also acts on nodes. A domain admin also sets policies and gives access.",
     ),
     "tag": ("Tags", "One a line."),
-    "target-component": ("Versions of other components", "One a line, such as agent=1.5.0."),
     "updater": ("Added components", "One a line, with what updates it, such as redis=systemd."),
+    "version": ("Versions", "One per line, such as sip=2.1.0."),
+    "wave": ("Waves", "One per line: a percentage such as 10%, or a filter. The remaining nodes come last."),
 }  # fmt: skip
 
 #: Sentences of a help text that are about typing.

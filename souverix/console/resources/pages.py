@@ -241,7 +241,7 @@ def _value(field: Any, value: Any) -> Any:
     if isinstance(value, Struct):
         return list(flattened(whole_numbers(MessageToDict(value))))
     if isinstance(value, Message) and not isinstance(value, Duration):
-        return _rows(value, "config_hash")
+        return _rows(value)
     text = format_scalar(field, value) or ""
     if field.enum_type:
         return display.words(text)

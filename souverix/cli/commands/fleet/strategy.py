@@ -48,6 +48,22 @@ def read_wave(text: str) -> rollout_pb2.RolloutWave:
     )
 
 
+def format_wave(wave: rollout_pb2.RolloutWave) -> str:
+    """Formats a wave in the syntax of `read_wave`."""
+    words = (
+        wave.name and f"{wave.name}:",
+        f"{wave.percent}%" if wave.percent else "",
+        wave.node_filter,
+    )
+    values = {field.name: value for field, value in wave.ListFields()}
+    thresholds = (
+        f"{name}={values[field]}{unit}"
+        for (name, unit), field in _THRESHOLDS.items()
+        if field in values
+    )
+    return "; ".join([" ".join(filter(None, words)), *thresholds])
+
+
 strategy_options = combined(
     option(
         "--wave WAVE",
