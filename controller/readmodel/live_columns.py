@@ -307,6 +307,12 @@ class LiveColumns:
         pending = len(self._dirty) + len(self._observed) + self._unread_count + stale
         return ViewFreshness(self._state.next_offset, pending)
 
+    def has_stale_rows(self) -> bool:
+        """Returns whether some nodes were never read, or do not reflect a change of their policies or domain yet."""
+        self.begin()
+        self._mark_dirty_domains()
+        return self._unread is not None or bool(self.columns.column("stale").any())
+
     def is_touched(self, subject: str) -> bool:
         """Tells whether a commit has touched a node since it was read."""
         return subject in self._dirty or subject in self._observed

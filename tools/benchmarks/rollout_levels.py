@@ -9,7 +9,7 @@ reports it. The parts:
 
 The CPU time counts from the declaration until the root shows the rollout as completed, has all events, and the
 background work is done. What the controllers use when their nodes are idle is taken off, and is a figure of its own.
-Events are those of all four domains in all lanes. It steers by the API alone, so it also runs on earlier builds.
+Events are those of all four domains in all lanes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from datetime import timedelta
 from typing import Any
 
 from controller.fleet.twin.configuration_drift import configuration_hash
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
 from tools.benchmarks.deployment import (
     CALL_TIMEOUT_S,
@@ -43,6 +43,7 @@ PLANS = (
     *(DomainPlan(zone, REGION) for zone in ZONES),
 )
 
+POLICY = f"domains/{ROOT}/policies/app"
 SOAK = timedelta(seconds=2)
 
 #: The agents keep their backlog in memory. They share a process, and would wait for the disk one after the other.
@@ -85,6 +86,12 @@ class _Tree:
         self._deployment, self._nodes = deployment, nodes_a_zone * len(ZONES)
         self._controllers = [deployment.controller(plan.domain) for plan in PLANS]
         self.pids = {each.name: each.pid for each in self._controllers}
+        deployment.call(
+            ROOT,
+            policy_pb2.CreatePolicyRequest(
+                domain=ROOT, policy_id="app", spec={"display_name": "app"}
+            ),
+        )
         for zone in ZONES:
             self._register(zone, nodes_a_zone)
             deployment.start_simulated_agents(zone, nodes_a_zone, 1, *IN_MEMORY)
@@ -94,20 +101,19 @@ class _Tree:
         self.idle_cores = used_cores(self._controllers, IDLE_S)
 
     def roll_out(self, name: str) -> Figures:
-        spec = rollout_pb2.RolloutSpec(
+        strategy = rollout_pb2.RolloutStrategy(
             waves=[rollout_pb2.RolloutWave(percent=10)],
             max_unavailable=self._nodes // 5,
-            max_failures=self._nodes // 5,
             soak_time=SOAK,
         )
-        spec.target.config_name = name
-        spec.target.configuration.update({"upstreams": [f"{name}.example:5060"], "limit": 400})
-        creation = rollout_pb2.CreateRolloutRequest(domain=ROOT, rollout_id=name, spec=spec)
+        policy = policy_pb2.Policy(name=POLICY, spec=policy_pb2.PolicySpec(strategy=strategy))
+        configuration = policy.spec.components["app"].configuration
+        configuration.update({"upstreams": [f"{name}.example:5060"], "limit": 400})
         events = self._events()
         began_s, before_s = time.monotonic(), [cpu_s(each) for each in self._controllers]
         with self._deployment.stub(ROOT) as root:
-            created = root.CreateRollout(creation, timeout=CALL_TIMEOUT_S).rollout
-            request = rollout_pb2.GetRolloutRequest(name=created.name)
+            root.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S)
+            request = rollout_pb2.GetRolloutRequest(name=POLICY)
             self._wait(
                 lambda: _has_updated(root.GetRollout(request, timeout=CALL_TIMEOUT_S), self._nodes),
                 "the rollout",
@@ -122,8 +128,8 @@ class _Tree:
             )
         }
         events = self._events() - events
-        digest = configuration_hash(spec.target.configuration)
-        if (reporting := self._count(f'config_hash = "{digest}"')) != self._nodes:
+        digest = configuration_hash(configuration)
+        if (reporting := self._count(f'config_hash.app = "{digest}"')) != self._nodes:
             raise RuntimeError(f"it is completed, but only {reporting} nodes report its target")
         return {
             "cpu_ms": sum(used_ms.values()),

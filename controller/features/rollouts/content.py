@@ -1,6 +1,6 @@
-"""Brings content to a controller ahead of its wave, and to nodes ahead of their window (decision 148).
+"""Prefetches releases: to a controller ahead of its wave, and to nodes ahead of their window (decision 148).
 
-Nothing here is written to the log. If it fails, content is fetched when an update needs it.
+Nothing here is written to the log. If prefetching fails, a release is fetched when an update needs it.
 """
 
 from __future__ import annotations
@@ -9,33 +9,22 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.accounts import NODE_STATES
-from controller.features.rollouts.engine import Engine
-from controller.features.rollouts.nodes import RolloutNodes, Rows
-from controller.features.rollouts.progress import UPDATING
-from controller.features.rollouts.run import Run
+from controller.features.rollouts.counts import total
+from controller.features.rollouts.engine import affects_assignments
+from controller.features.rollouts.nodes import RolloutNodes
+from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
+from controller.features.rollouts.waves import Rows
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import exists
-from controller.fleet.rollout.attempts import State
-from controller.fleet.rollout.demands import (
-    Declaration,
-    changes_software,
-    declaration_of,
-    levels_for,
-)
-from controller.fleet.rollout.laying import Laying
-from controller.fleet.rollout.overlap import later_than, rollouts_reaching
-from controller.fleet.supply.admitted_content import parts_of
+from controller.fleet.rollout.runs import Run, run_of, runs_in
 from controller.fleet.supply.platforms import payloads_of
 from controller.fleet.supply.release_index import ReleaseIndex
-from controller.fleet.twin.effective import Level, policies_along, versions_in
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session_states import SessionState
 from controller.readmodel.columns import Interner
@@ -48,40 +37,35 @@ from federation.state.applied import Applied
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
-from souverix.v1 import rollout_pb2
 
-#: Seconds between two passes.
+#: The interval between two passes.
 PASS_S: Final = 1.0
 
-#: Nodes whose content is worked out in one pass, for each rollout and domain. Each takes half a millisecond.
+#: Nodes whose releases are computed in one pass, per rollout and domain. Each takes half a millisecond.
 NODES_PER_PASS: Final = 100
 
-#: Further nodes are told only while fewer downloads run. The other places are for nodes that are being updated.
+#: More nodes are notified only while fewer downloads are running. The remaining capacity is for updates.
 MAX_DOWNLOADS: Final = MAX_READERS // 4
 
-#: Seconds until the parent is asked again: if it was not reached, and if a person must upload or make room first.
+#: The retry delay if the parent was unreachable, and if a user must upload the payload or free space first.
 RETRY_S, SLOW_RETRY_S = 15.0, 120.0
 
-_READY, _DEFERRED = map(NODE_STATES.index, ("ready", "deferred"))
 _UNKNOWN: Final = -1
 
-#: Aspects that decide which content a rollout brings: to any node, and to the node that has them.
-_OF_ALL: Final = (
-    aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.POLICY,
-)  # fmt: skip
-_OF_NODE: Final = (
-    aspects.INVENTORY, aspects.NODE_SPEC, aspects.NODE_ATTEMPTS, aspects.DESIRED_STATE,
-)  # fmt: skip
-
-#: Resources that have an effect on that until they are deleted.
-_DELETABLE: Final = ("artifacts/", "policies/")
+#: The aspects of a node that decide which releases it gets.
+_NODE_ASPECTS: Final = (
+    aspects.INVENTORY,
+    aspects.NODE_SPEC,
+    aspects.NODE_ASSIGNMENT,
+    aspects.DESIRED_STATE,
+)
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _Outlook:
-    """What one rollout will bring to the nodes of one domain."""
+    """The releases that one rollout will bring to the nodes of one domain."""
 
     nodes: RolloutNodes
     #: Results of `DesiredStates.upcoming`.
@@ -91,26 +75,25 @@ class _Outlook:
 
 
 class ContentAhead:
-    """Fetches what rollouts will need, and tells waiting nodes to fetch it. Runs while this replica is leader."""
+    """Fetches the releases that rollouts will need, and tells waiting nodes to fetch them. Runs on the leader."""
 
     def __init__(self, replica: Replica, links: LinkManager, payloads: Payloads) -> None:
         self._replica, self._state = replica, replica.state
         self._links, self._withheld = links.links, links.drift_corrector.withheld
         self._payloads = payloads
-        self._engine = Engine(replica.state, replica.config.controller.id)
-        #: The rollouts with content. None: they must be looked for again.
-        self._outlooks: dict[Run, _Outlook] | None = None
-        #: Nodes whose content may be another now, and those of which that is so after their first report.
+        #: The runs with waiting nodes. None: the outlook must be computed again.
+        self._outlooks: dict[Run, _Outlook | None] = {}
+        self._has_scanned = False
+        #: The nodes whose releases may have changed, and those for which that will be true after their first report.
         self._changed: set[str] = set()
         self._unreported: set[str] = set()
-        #: For each payload that is wanted, when to fetch it, in monotonic seconds. None: it has arrived.
+        #: When to fetch each wanted payload, in monotonic seconds. None: it has arrived.
         self._due_s: dict[str, float | None] = {}
-        #: The nodes that were told of some content.
-        self._told: set[str] = set()
+        self._notified: set[str] = set()
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""
-        self._outlooks = None
+        self._has_scanned = False
         fetching: asyncio.Task[None] | None = None
         with self._replica.changes.listen(self.note):
             async with asyncio.TaskGroup() as tasks:
@@ -118,123 +101,98 @@ class ContentAhead:
                     await asyncio.sleep(PASS_S)
                     try:
                         await self.look_ahead()
-                    except Exception:  # noqa: BLE001 rollouts go on without this
+                    except Exception:  # noqa: BLE001 rollouts continue without prefetching
                         _log.exception("failed to find upcoming content")
                         await asyncio.sleep(SLOW_RETRY_S)
                     if self._due_s and (fetching is None or fetching.done()):
                         fetching = tasks.create_task(self.fetch_due())
 
     def note(self, applied: Applied) -> None:
-        """Takes note of a commit."""
-        deleted = (key.subject.startswith(_DELETABLE) for key in applied.of(aspects.EXISTENCE))
-        if self._engine.note(applied) or applied.of(*_OF_ALL) or any(deleted):
-            self._outlooks = None
-        elif self._outlooks:
-            self._changed.update(key.subject for key in applied.of(*_OF_NODE))
+        """Invalidates what a commit has changed."""
+        if applied.authority_changed:
+            self._has_scanned = False
+        for key in applied.of(aspects.ROLLOUT_RUN):
+            if (run := run_of(key.domain, key.subject)) and self._decides(run.domain):
+                self._outlooks.setdefault(run)
+        if self._outlooks:
+            if any(map(affects_assignments, applied.except_nodes())):
+                self._outlooks = dict.fromkeys(self._outlooks)
+                self._unreported.clear()
+            self._changed.update(key.subject for key in applied.of(*_NODE_ASPECTS))
             reported = (key.subject for key in applied.of(aspects.ACTUAL_STATE))
             self._changed.update(self._unreported.intersection(reported))
 
     async def look_ahead(self) -> None:
-        """Makes one pass: finds the payloads that are wanted, and tells nodes of those that have arrived."""
-        if (outlooks := self._outlooks) is None:
-            outlooks = self._outlooks = dict(self._find_outlooks())
-            self._unreported.clear()
+        """Makes one pass: finds the wanted payloads, and notifies nodes of those that have arrived."""
+        state, ids = self._state, self._replica.nodes.columns.ids
+        if not self._has_scanned:
+            domains = filter(self._decides, state.authority.records)
+            self._outlooks = dict.fromkeys(run for each in domains for run in runs_in(state, each))
+            self._has_scanned = True
         changed, self._changed = self._changed, set()
         self._unreported -= changed
-        ids = self._replica.nodes.columns.ids
         rows = [row for s in changed if (row := ids.row_of(s.partition("/")[2])) is not None]
         for node in [each for each in self._withheld if self._links.get(each) is None]:
             del self._withheld[node]
         by_node, contents = defaultdict(bytes, self._withheld), set(self._withheld.values())
-        for run, outlook in outlooks.items():
+        for run in list(self._outlooks):
+            if (outlook := self._outlook_of(run)) is None:
+                continue
             outlook.codes[[row for row in rows if row < len(outlook.codes)]] = _UNKNOWN
-            coming, waiting = await self._coming(run, outlook)
+            coming, waiting = await self._coming(outlook)
             values = outlook.contents.values
             contents.update(values[code] for code in np.unique(outlook.codes[coming]))
             for row, code in zip(waiting.tolist(), outlook.codes[waiting].tolist(), strict=True):
-                # Joined messages are merged, so the latest rollout decides about a component.
-                by_node[ids.id_of(row)] += values[code]
+                by_node[ids.id_of(row)] += values[code]  # Concatenated messages merge.
         self._due_s = {d: self._due_s.get(d, 0.0) for each in contents for d in _digests_in(each)}
-        self._tell(by_node)
+        self._notify(by_node)
 
-    def _find_outlooks(self) -> Iterator[tuple[Run, _Outlook]]:
-        """Yields the rollouts with content that are neither aborted nor wait for approval, the earliest first."""
-        index = ReleaseIndex(self._state)
-        for domain in dict.fromkeys(run.domain for run in self._engine.runs()):
-            if not any(any(index.all_artifacts(each)) for each in index.path(domain)):
-                continue
-            reaching = rollouts_reaching(self._state, domain)
-            for rollout in reversed(reaching):
-                if self._may_bring_content(index, domain, rollout):
-                    later = later_than(rollout, reaching)
-                    nodes = RolloutNodes(rollout, later, obeys_windows=False)
-                    yield Run(domain, rollout.owner, rollout.subject), _Outlook(nodes)
+    def _decides(self, domain: str) -> bool:
+        return self._state.authority.is_decided_by(self._state.controller, domain)
 
-    def _may_bring_content(self, index: ReleaseIndex, domain: str, rollout: Declaration) -> bool:
-        spec = rollout.spec
-        if spec.undoes:
-            undone = declaration_of(self._state, *spec.undoes.split("/", 2)[1:])
-            goes_on = exists(self._state, rollout.owner, rollout.subject)
-            return goes_on and not rollout.is_aborted and changes_software(undone.spec)
-        along = policies_along(self._state, domain) if spec.target.policy else ()
-        levels: list[Level] = [
-            spec.target,
-            *(each.spec for each in along if each.policy == spec.target.policy),
-        ]
-        named = [(f.component, v) for level in levels for f, v in versions_in(level).items()]
-        named += [(n, part.target_version) for n, part in parts_of(spec.action.apply_config, "")]
-        return any(any(index.artifacts(domain, version, name)) for name, version in named)
+    def _outlook_of(self, run: Run) -> _Outlook | None:
+        """Returns the outlook of a run, or None if there is nothing to prefetch. Forgets runs without waiting nodes."""
+        state, outlook = self._state, self._outlooks[run]
+        is_waiting = total(record_of(state, run, run.domain).waves, "ready", "deferred")
+        rollout = (
+            (outlook.nodes.rollout if outlook else rollout_of(state, run)) if is_waiting else None
+        )
+        job = rollout.job if rollout else None
+        if rollout is None or (job and (rollout.is_aborted or wall_clock_ms() >= job.expire_ms)):
+            del self._outlooks[run]
+            return None
+        outlook = self._outlooks[run] = outlook or _Outlook(RolloutNodes(state, rollout))
+        index = ReleaseIndex(state)
+        has_artifacts = any(any(index.all_artifacts(each)) for each in index.path(run.domain))
+        return outlook if has_artifacts and not (job and rollout.unapproved) else None
 
-    async def _coming(self, run: Run, outlook: _Outlook) -> tuple[Rows, Rows]:
-        """Returns the rows of the nodes that are to get content, and of those that wait only for a window or a slot."""
-        state, rollout, none = self._state, outlook.nodes.rollout, np.empty(0, np.int64)
-        own, top = run.key_in(run.domain).read(state), run.key_in(run.owner).read(state)
-        if own is None or not any(wave.ready or wave.deferred for wave in own.waves):
-            return none, none
-        snapshot = Snapshot(self._replica.nodes.columns, wall_clock_ms(), {})
-        levels = levels_for(state, rollout, run.domain)
-        rows, waves, states, _ = outlook.nodes.select(snapshot, {run.domain}, levels)
-        added = np.full(len(snapshot.columns) - len(outlook.codes), _UNKNOWN)
+    async def _coming(self, outlook: _Outlook) -> tuple[Rows, Rows]:
+        """Returns the rows of the nodes that will get a release, and of those that wait only for a window or a slot."""
+        columns, rollout = self._replica.nodes.columns, outlook.nodes.rollout
+        selection = outlook.nodes.select(
+            Snapshot(columns, wall_clock_ms(), {}), obeys_windows=False
+        )
+        added = np.full(len(columns) - len(outlook.codes), _UNKNOWN)
         codes = outlook.codes = np.concatenate([outlook.codes, added])
-        is_coming = np.isin(states, (_READY, _DEFERRED))
+        rows, is_coming = selection.rows, selection.flag("changes")
         if len(unknown := rows[is_coming & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
-            laying = Laying(state, run.domain, rollout, snapshot.now_ms)
-            content_of = partial(self._content_of, laying, DesiredStates(state), run, rollout.spec)
+            assignments, desired = (
+                Assignments(self._state, rollout.run.domain),
+                DesiredStates(self._state),
+            )
             for row in unknown.tolist():
-                codes[row] = outlook.contents.code(content_of(snapshot.columns.ids.id_of(row)))
+                node = assignments.of(f"nodes/{(node_id := columns.ids.id_of(row))}")
+                if not node.report.actual.ByteSize():
+                    self._unreported.add(node.subject)
+                codes[row] = outlook.contents.code(
+                    desired.upcoming(node.domain, node_id, _versions_for(node, rollout))
+                )
                 await asyncio.sleep(0)
         is_coming &= codes[rows] > 0
-        is_active = (
-            top is not None
-            and (top.target, top.round) == (rollout.target, rollout.order.round)
-            and int(top.state) in UPDATING
-            and rollout.order.action != rollout_pb2.ROLLOUT_ACTION_PAUSE
-        )
-        released = top.released_waves if top is not None and is_active else 0
-        return rows[is_coming], rows[is_coming & (states == _READY) & (waves < released)]
-
-    def _content_of(
-        self,
-        laying: Laying,
-        desired: DesiredStates,
-        run: Run,
-        spec: rollout_pb2.RolloutSpec,
-        node: str,
-    ) -> bytes:
-        """Returns what a node would have to fetch if its attempt began now."""
-        subject, versions = f"nodes/{node}", {}
-        if aspects.ACTUAL_STATE.read(self._state, run.domain, subject) is None:
-            self._unreported.add(subject)
-        if spec.HasField("action"):
-            versions = {n: p.target_version for n, p in parts_of(spec.action.apply_config, "")}
-        elif (record := laying.begin(subject, 0)) and record.attempts[
-            -1
-        ].state == State.UPDATING.value:
-            versions = {each.name: each.version for each in record.attempts[-1].wanted}
-        return desired.upcoming(run.domain, node, versions)
+        return rows[is_coming], rows[is_coming & selection.startable()]
 
     async def fetch_due(self) -> None:
-        """Fetches the payloads that are due, one after the other: those that nodes need now share the link."""
+        """Fetches the payloads that are due one at a time, because updates in progress share the link."""
         for digest in sorted(self._due_s):
             due_s = self._due_s.get(digest)
             if due_s is None or due_s > time.monotonic():
@@ -246,27 +204,37 @@ class ContentAhead:
                 pause_s = RETRY_S if isinstance(error, PayloadUnavailable) else SLOW_RETRY_S
                 self._due_s[digest] = time.monotonic() + pause_s
 
-    def _tell(self, by_node: dict[str, bytes]) -> None:
-        """Tells some nodes of content that has arrived here, and all whose content does not come any more."""
-        places = MAX_DOWNLOADS - self._payloads.downloads
-        for node in [*by_node, *self._told.difference(by_node)]:
+    def _notify(self, by_node: dict[str, bytes]) -> None:
+        """Notifies some nodes of releases that have arrived, and all nodes whose release was withdrawn."""
+        capacity = MAX_DOWNLOADS - self._payloads.downloads
+        for node in [*by_node, *self._notified.difference(by_node)]:
             link, content = self._links.get(node), by_node.get(node, b"")
             if link is None or link.upcoming is None or link.session.state is not SessionState.LIVE:
-                self._told.discard(node)
+                self._notified.discard(node)
                 continue
             if content and content != link.upcoming:
-                if places > 0 and all(self._due_s[each] is None for each in _digests_in(content)):
-                    places -= 1
+                if capacity > 0 and all(self._due_s[each] is None for each in _digests_in(content)):
+                    capacity -= 1
                 else:
                     content = b""
             if content != link.upcoming:
                 link.upcoming = content
                 upcoming = action_pb2.ResolvedConfig.FromString(content)
                 link.send(nodelink_pb2.ConnectResponse(upcoming=upcoming))
-            (self._told.add if content else self._told.discard)(node)
+            (self._notified.add if content else self._notified.discard)(node)
 
 
 @lru_cache(256)
 def _digests_in(content: bytes) -> tuple[str, ...]:
     parts = action_pb2.ResolvedConfig.FromString(content).components.values()
     return tuple(digest for part in parts for digest in payloads_of(part.release.content))
+
+
+def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
+    """Returns the version of each component that the node's next step would update."""
+    if rollout.job:
+        return {
+            name: each.target_version
+            for name, each in rollout.job.spec.action.apply_config.components.items()
+        }
+    return {each.name: each.version for each in node.changes(rollout.run.name, rollout.target)}

@@ -1,224 +1,365 @@
-"""Decides and drafts what a domain does next about its rollouts. It does no I/O, so the simulation runs it too.
+"""Decides and drafts what a controller does next about its rollouts. It does no I/O, so the simulation runs it too.
 
-`run.py` decides about the domain's record and its slots, `nodes.py` which nodes are next.
+The engine is driven by events and deadlines. `note` and `note_rows` return the runs to decide again. A finished run
+keeps no state here, and wakes up only when its policy changes or a node falls behind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from functools import lru_cache
 from typing import Final, NamedTuple
 
-from controller.features.rollouts.nodes import MAX_BEGUN, RolloutNodes
-from controller.features.rollouts.run import Run, added_up, holder_of, next_run, rollout_in
-from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
-from controller.fleet.command.messages import subject_of_command
-from controller.fleet.connectivity.schedule import visit_within_ms
-from controller.fleet.facts import Facts, exists, set_time, timestamp
-from controller.fleet.lifecycle.transitions import takes_desired_state
-from controller.fleet.rollout.attempts import limits_of
-from controller.fleet.rollout.demands import Declaration, declaration_of, levels_for
-from controller.fleet.rollout.laying import Laying
-from controller.fleet.rollout.overlap import later_than, rollouts_reaching
-from controller.fleet.twin.node import find_node
-from controller.readmodel.snapshot import Snapshot
-from federation.events.aspects import (
-    COMMAND,
-    DOMAIN_SPEC,
-    EXISTENCE,
-    LIFECYCLE,
-    LINK_STATE,
-    NODE_ATTEMPTS,
-    ROLLOUT,
-    ROLLOUT_ORDER,
+import numpy as np
+
+from controller.features.rollouts.accounts import has_slots
+from controller.features.rollouts.counts import Counts, added_up
+from controller.features.rollouts.nodes import OwnNodes, RolloutNodes, Selection, Start
+from controller.features.rollouts.progress import set_state
+from controller.features.rollouts.rollout import (
+    Rollout,
+    record_of,
+    rollout_of,
+    source_of,
+    why_unapproved_below,
 )
+from controller.features.rollouts.run import (
+    NextRun,
+    Surroundings,
+    holder_of,
+    is_finished,
+    next_run,
+    surroundings_of,
+)
+from controller.features.rollouts.starting import start_job_steps, start_policy_steps
+from controller.features.rollouts.waves import Rows, is_reachable
+from controller.fleet.facts import set_time
+from controller.fleet.revisions import marks
+from controller.fleet.rollout.runs import Run, run_of, runs_in
+from controller.fleet.twin.measurements import Change
+from controller.readmodel.live_columns import LiveColumns
+from controller.readmodel.snapshot import Snapshot
+from federation.events import aspects
 from federation.events.identifiers import Key, Origin
 from federation.state.applied import Applied
 from federation.state.state import State
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import command_pb2
+from souverix.internal.v1.assignment_pb2 import Standings
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1 import rollout_pb2
 
-#: Updates that begin in one commit. Each takes a quarter of a millisecond, and calls are not answered meanwhile.
-UPDATES_PER_COMMIT: Final = 4
+#: Aspects of a node that change how it is counted. Its row is refreshed before the next decision.
+_NODE_ASPECTS: Final = (
+    aspects.NODE_ASSIGNMENT,
+    aspects.EXISTENCE,
+    aspects.PLACEMENT,
+    aspects.NODE_SPEC,
+    aspects.DESIRED_STATE,
+    aspects.LIFECYCLE,
+)
+
+#: Aspects that can affect every run: freezes, approval requirements and clashing domain IDs.
+_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.APPROVAL_REQUIREMENT, aspects.NAME_CLASH)
+
+_JOB_ENDED: Final = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 
 
-class Step(NamedTuple):
-    """What a domain writes next about one rollout."""
+class Decision(NamedTuple):
+    """What a domain does next about one rollout."""
 
-    run: Run
-    rollout: Declaration
-    record: facts_pb2.RolloutRun
-    #: The nodes to begin, in order: id, wave, and whether it needs a slot.
-    nodes: Sequence[tuple[str, int, bool]]
-    #: The slots for them. A node that is left out takes none.
-    slots: int
+    rollout: Rollout
+    #: The record and the marks to write, or None if they are up to date.
+    update: NextRun | None = None
+    starts: Sequence[Start] = ()
+    #: When to decide again even if nothing happens, in milliseconds since the epoch.
+    deadline_ms: int | None = None
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the decision must be passed to `Engine.write`."""
+        return self.update is not None or bool(self.starts)
+
+
+class _Active(NamedTuple):
+    """An unfinished run."""
+
+    nodes: RolloutNodes
+    #: Which changes of any row in the domain wake the run. A node that is behind always does.
+    wakes_on: Change
 
 
 class Engine:
-    """Decides for one leader. Its snapshots must be of the same columns, and show all committed attempts."""
+    """Drives the rollouts in the domains of which `controller` is master-of-record, for one leadership term."""
 
-    def __init__(self, state: State, controller: str) -> None:
-        self._state, self._controller = state, controller
-        self._nodes: dict[Run, RolloutNodes] = {}
-        self._reaching: dict[str, list[Declaration]] = {}
-        self._later: dict[Run, list[Declaration]] = {}
+    def __init__(self, state: State, controller: str, live: LiveColumns) -> None:
+        self._state, self._controller, self._live = state, controller, live
+        self._active: dict[str, dict[Run, _Active]] = {}
+        #: The nodes whose rows must be refreshed, or None for all outdated rows.
+        self._changed: set[str] | None = None
 
     def runs(self) -> list[Run]:
-        """Returns all rollouts that affect a domain of this controller. Later commits do not change the list."""
-        tree = self._state.authority
-        return [
-            Run(domain, owner, subject)
-            for domain in filter(self._decides, tree.records)
-            for owner in tree.path_of(domain) or ()
-            for subject in self._state.subjects_of(owner, "rollouts")
-        ]
+        """Returns the runs of all domains of this controller."""
+        domains = filter(self._decides, self._state.authority.records)
+        return [run for domain in domains for run in runs_in(self._state, domain)]
 
-    def runs_in(self, domain: str) -> list[Run]:
-        """Returns the rollouts for which a domain has decided."""
-        return [run for run in self._nodes if run.domain == domain]
+    def active_in(self, domain: str) -> list[Run]:
+        """Returns a domain's unfinished runs. Decide them again when a child connects or disconnects."""
+        return list(self._active.get(domain, ()))
 
-    def runs_of(self, key: Key) -> list[Run]:
-        """Returns the runs that read a domain's record."""
-        return [run for run in self._nodes if run.key_in(key.domain) == key]
+    def note(self, applied: Applied) -> list[Run]:
+        """Returns the runs that a commit affects."""
+        if applied.authority_changed or applied.of(*_DOMAIN_ASPECTS):
+            self._changed = None
+            return [*self.runs(), *self._all_active()]
+        runs = [run for key in applied.except_nodes() for run in self._runs_reading(key)]
+        domains: dict[str, None] = {}
+        for domain, subject, _ in applied.of(*_NODE_ASPECTS):
+            if self._active.get(domain) and subject.startswith("nodes/"):
+                domains[domain] = None
+                if self._changed is not None:
+                    self._changed.add(subject)
+        return list(
+            dict.fromkeys([*runs, *(run for domain in domains for run in self._active[domain])])
+        )
 
-    def note(self, applied: Applied) -> bool:
-        """Takes note of a commit. Returns whether it may have changed what is declared of rollouts."""
-        deleted = any(key.subject.startswith("rollouts/") for key in applied.of(EXISTENCE))
-        if applied.authority_changed or deleted or applied.of(ROLLOUT, ROLLOUT_ORDER, DOMAIN_SPEC):
-            self._reaching.clear()
-            self._later.clear()
-            return True
-        return False
+    def note_rows(self, rows: Rows, change: Change) -> list[Run]:
+        """Returns the runs that are affected by updated rows of the read model."""
+        if change is Change.MEASUREMENTS and not any(self._active.values()):
+            return []
+        columns, runs = self._live.columns, []
+        codes = (columns.column(name, rows).tolist() for name in ("domain", "standings"))
+        for domain_code, standings_code in sorted(set(zip(*codes, strict=True))):
+            domain = columns.values["domain"].values[domain_code]
+            runs += [
+                run for run, each in self._active.get(domain, {}).items() if change & each.wakes_on
+            ]
+            if standings_code and change is not Change.MEASUREMENTS and self._decides(domain):
+                behind = policies_behind(columns.values["standings"].values[standings_code])
+                runs += [Run(domain, *each) for each in behind]
+        return runs
+
+    def refresh(self, limit: int) -> bool:
+        """Refreshes about `limit` rows that decisions depend on. Returns whether all of them are up to date."""
+        live = self._live
+        if live.has_stale_rows():
+            live.work(limit)
+            return False
+        if self._changed is None:
+            self._changed = set(live.outdated() or ())
+        live.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
+        return not self._changed
+
+    def is_needed(self, run: Run) -> bool:
+        """Returns whether a run may have work to do. Unstaged policies and ended jobs normally have none."""
+        return self._rollout_of(run) is not None
 
     def decide(
-        self, run: Run, origin: Origin, snapshot: Snapshot, unreachable: Collection[str] = ()
-    ) -> Step | float | None:
-        """Returns what to write; 0.0 if that is nothing now; None if the rollout is none of this controller's.
+        self, run: Run, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
+    ) -> Decision | None:
+        """Returns what to do about a run, or None if it is not needed. Call `refresh` first.
 
-        `unreachable` names the domains directly below that are cut off.
+        `unreachable` lists the child domains that are disconnected. Raises `InvalidWrite` for an invalid filter.
         """
-        state = self._state
-        rollout = rollout_in(state, run, unreachable) if self._decides(run.domain) else None
+        state, rollout = self._state, self._rollout_of(run)
+        active = self._active.get(run.domain, {}).pop(run, None)
         if rollout is None:
-            self._nodes.pop(run, None)
             return None
-        declaration, nodes = rollout.declaration, self._nodes_of(run, rollout.declaration)
-        own = nodes.count(snapshot, run.domain, levels_for(state, declaration, run.domain))
-        if rollout.unheard:
-            # Their nodes are counted by what is known here, so that none is missing.
-            domains = [
-                each for child in rollout.unheard for each in state.authority.subtree_of(child)
-            ]
-            unheard = nodes.counts(nodes.select(snapshot, domains, None))
-        before = run.key_in(run.domain).read(state) or facts_pb2.RolloutRun()
+        before = record_of(state, run, run.domain)
         holder = holder_of(before, state, run.domain, origin)
-        counts = added_up([own.waves, unheard]) if rollout.unheard else own.waves
-        own = own._replace(waves=counts)
-        record, slots, released, is_covered = next_run(before, holder, rollout, own)
-        # A broken node does not wait for its wave: its slot may be the one that the first wave needs.
-        starting = [
-            (node, wave, False)
-            for node, wave, is_broken in own.takeovers
-            if (wave < released and is_covered) or (released and is_broken)
-        ]
-        starting += [
-            (node, wave, True) for node, wave in own.startable if slots and wave < released
-        ]
-        if record == before and not starting:
-            return 0.0
-        return Step(run, declaration, record, starting[:MAX_BEGUN], slots)
-
-    def write(self, proposal: Proposal, step: Step) -> Step | None:
-        """Drafts the record of a step, and begins some of its nodes. Returns the rest, for the next commit."""
-        run, record, principal = step.run, step.record, f"controller:{self._controller}"
-        # A draft can wait, as for a full disk. After a transfer, it would replace the record of the new master.
-        if not (self._decides(run.domain) and exists(proposal, run.owner, run.subject)):
-            return None
-        if declaration_of(proposal, run.owner, run.subject) != step.rollout:
-            return None
-        if record.state and not record.HasField("state_time"):
-            set_time(record.state_time, proposal.wall_ms)
-        if run.key_in(run.domain).read(proposal) != record:
-            proposal.write(*run.key_in(run.domain), record, principal=principal)
-        if not step.nodes:
-            return None
-        command = self._command(step, proposal.wall_ms)
-        laying = Laying(proposal, run.domain, step.rollout, proposal.wall_ms)
-        slots, waiting = step.slots, list(step.nodes)
-        # All nodes of a step share one command.
-        for _ in range(
-            len(waiting) if command.command_id else min(len(waiting), UPDATES_PER_COMMIT)
+        if rollout.job and now_ms >= rollout.job.expire_ms:
+            return _expire(rollout, before, holder) if run.is_owner else None
+        nodes = active.nodes if active else None
+        if (
+            nodes is None
+            or nodes.rollout != rollout
+            or nodes.rollout.history is not rollout.history
         ):
-            node, wave, needs_slot = waiting.pop(0)
-            if (needs_slot and not slots) or proposal.full:
-                waiting.clear()
-                break
-            subject = f"nodes/{node}"
-            if _takes_updates(proposal, run.domain, subject) and (
-                attempts := laying.begin(subject, wave, command.command_id)
-            ):
-                proposal.write(run.domain, subject, NODE_ATTEMPTS, attempts, principal=principal)
-                if attempts.attempts[-1].state == facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING:
-                    slots -= needs_slot
-                    if attempts.attempts[-1].command_id == command.command_id:
-                        command.nodes.append(node)
-        if command.command_id and command.nodes:
-            _write_command(proposal, run.domain, command, principal)
-        return (
-            step._replace(nodes=waiting, slots=slots)
-            if waiting and (slots or not waiting[0][2])
-            else None
+            nodes = RolloutNodes(state, rollout)
+        selection = nodes.select(Snapshot(self._live.columns, now_ms, {}))
+        around = surroundings_of(state, rollout, unreachable)
+        own = self._with_silent_children(
+            selection.summary(nodes.wave_count), rollout, around, selection.snapshot
         )
+
+        # A child's stop takes effect here in the same commit as the counts that caused it.
+        adopts = rollout.id is not None and marks.adopted(state, rollout.id, run.domain) is not None
+        update = next_run(
+            before, holder, replace(rollout, is_paused=True) if adopts else rollout, around, own
+        )
+        if not is_finished(update.record):
+            self._active.setdefault(run.domain, {})[run] = _Active(
+                nodes, _wakes_on(rollout, selection)
+            )
+        if adopts or update.stop:
+            return Decision(rollout, update)
+        deadlines_ms = (
+            nodes.deadline_ms(selection),
+            rollout.job.expire_ms if rollout.job else None,
+        )
+        return Decision(
+            rollout,
+            update if update.record != before or update.promotes else None,
+            selection.starts(update.slots, is_covered=update.is_covered),
+            min(filter(None, deadlines_ms), default=None),
+        )
+
+    def write(self, proposal: Proposal, decision: Decision) -> Decision | None:
+        """Drafts a decision, and returns what is left for the next commit. Decide the run again afterwards."""
+        rollout, starts = decision.rollout, decision.starts
+        # A draft can wait, for example for disk space, and the authority or the policy can change meanwhile.
+        if not self._decides(rollout.run.domain) or rollout_of(proposal, rollout.run) != rollout:
+            return None
+        if decision.update is not None:
+            self._write_update(proposal, rollout, decision.update)
+        if starts and rollout.job:
+            start_job_steps(proposal, rollout, rollout.job, starts, self._controller)
+        elif starts and (rest := start_policy_steps(proposal, rollout, starts, self._controller)):
+            return Decision(rollout, starts=rest)
+        return None
+
+    def _write_update(self, proposal: Proposal, rollout: Rollout, update: NextRun) -> None:
+        run, record, now_ms = rollout.run, update.record, proposal.wall_ms
+        principal = f"controller:{self._controller}"
+
+        def write_marks(draft: marks.Draft | None) -> None:
+            if draft is not None:
+                proposal.write(*draft[0], draft[1], principal=principal)
+
+        if rollout.id is not None:
+            if stop := update.stop:
+                write_marks(
+                    marks.stopped(
+                        proposal,
+                        rollout.id,
+                        run.domain,
+                        **stop._asdict(),
+                        principal=principal,
+                        now_ms=now_ms,
+                    )
+                )
+            write_marks(adopted := marks.adopted(proposal, rollout.id, run.domain))
+            if update.promotes and adopted is None:
+                write_marks(marks.promoted(proposal, rollout.id, now_ms))
+            if (stop or adopted) and run.is_owner and (stopped := rollout_of(proposal, run)):
+                state = record.state
+                set_state(record, stopped, "")
+                if record.state != state:
+                    record.ClearField("state_time")
+        if record.state and not record.HasField("state_time"):
+            set_time(record.state_time, now_ms)
+        if record != record_of(proposal, run, run.domain):
+            proposal.write(*run.key_in(run.domain), record, principal=principal)
 
     def _decides(self, domain: str) -> bool:
         return self._state.authority.is_decided_by(self._controller, domain)
 
-    def _nodes_of(self, run: Run, rollout: Declaration) -> RolloutNodes:
-        if run.domain not in self._reaching:
-            self._reaching[run.domain] = rollouts_reaching(self._state, run.domain)
-        if run not in self._later:
-            self._later[run] = later_than(rollout, self._reaching[run.domain])
-        later, nodes = self._later[run], self._nodes.get(run)
-        if nodes is None or (nodes.rollout, nodes.later) != (rollout, later):
-            nodes = self._nodes[run] = RolloutNodes(rollout, later)
-        return nodes
+    def _all_active(self) -> list[Run]:
+        return [run for runs in self._active.values() for run in runs]
 
-    def _command(self, step: Step, now_ms: int) -> facts_pb2.CommandFact:
-        """Returns the command for nodes that begin now, still without them. It is empty for a rollout of a target."""
-        run, spec = step.run, step.rollout.spec
-        if not spec.HasField("action"):
-            return facts_pb2.CommandFact()
-        ttl_ms = min(limits_of(spec).timeout_ms, MAX_TTL_S * 1000)
-        request = f"{run.domain} {run.name} {now_ms}"
-        return facts_pb2.CommandFact(
-            command_id=command_id_of(f"controller:{self._controller}", request),
-            action=spec.action,
-            semantics=command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
-            issue_time=timestamp(now_ms),
-            expire_time=timestamp(now_ms + ttl_ms),
-            issuing_controller=self._controller,
-            reason=run.name,
-            override_constraints=spec.override_constraints,
-            override_domain=step.rollout.revision.override_domain
-            if spec.override_constraints
-            else "",
+    def _rollout_of(self, run: Run) -> Rollout | None:
+        """Returns the rollout of a run that is needed."""
+        state = self._state
+        is_own = self._decides(run.domain) and state.authority.is_within(run.domain, run.owner)
+        if not is_own or (rollout := rollout_of(state, run)) is None:
+            return None
+        own, lead = record_of(state, run, run.domain), record_of(state, run, run.owner)
+        if rollout.job:
+            has_ended = lead.state in _JOB_ENDED or (
+                lead.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not lead.used
+            )
+            return None if has_ended and rollout.is_counted_in(lead) else rollout
+        if rollout.is_staged or own.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
+            return rollout
+        if run.is_owner and (rollout.unapproved or why_unapproved_below(state, run)):
+            return rollout
+        # The accounts of an earlier staged revision must still be settled.
+        tree = state.authority
+        neighbors = (run.domain, tree.records[run.domain].parent, *tree.children_of(run.domain))
+        return (
+            rollout if any(has_slots(record_of(state, run, each)) for each in neighbors) else None
         )
 
+    def _runs_reading(self, key: Key) -> Iterable[Run]:
+        """Returns the runs that depend on a key that does not belong to a node."""
+        tree = self._state.authority
+        if key.aspect == aspects.ROLLOUT_RUN and (run := run_of(key.domain, key.subject)):
+            parent = (tree.path_of(run.domain) or ())[-2:-1]
+            readers = (
+                tree.subtree_of(run.owner)
+                if run.is_owner
+                else (*parent, run.domain, *tree.children_of(run.domain))
+            )
+            return [run._replace(domain=each) for each in readers if self._decides(each)]
+        if source := source_of(key):
+            self._changed = None
+            return [
+                source._replace(domain=each)
+                for each in tree.subtree_of(source.owner)
+                if self._decides(each)
+            ]
+        if _is_about_releases(key):
+            return self._all_active()
+        return ()
 
-def _takes_updates(facts: Facts, domain: str, subject: str) -> bool:
-    """Tells whether a node still lives in a domain, and may be changed. Its row may be older."""
-    node_at = find_node(facts, subject)
-    is_here = node_at is not None and node_at.home.domain == domain
-    return is_here and takes_desired_state(LIFECYCLE.read(facts, domain, subject))
+    def _with_silent_children(
+        self, own: OwnNodes, rollout: Rollout, around: Surroundings, snapshot: Snapshot
+    ) -> OwnNodes:
+        """Adds the nodes of children that have not reported as deferred, so that no node is missing from the counts."""
+        if not around.silent:
+            return own
+        domains = {
+            each for child in around.silent for each in self._state.authority.subtree_of(child)
+        }
+        rows = np.flatnonzero(snapshot.columns.in_domains(domains))
+        waves = RolloutNodes(self._state, rollout).classify(snapshot, rows).waves
+        deferred = [Counts(deferred=count) for count in np.bincount(waves).tolist()]
+        return own._replace(waves=added_up([own.waves, deferred]))
 
 
-def _write_command(
-    proposal: Proposal, domain: str, command: facts_pb2.CommandFact, principal: str
-) -> None:
-    command.target_count = len(command.nodes)
-    links = (LINK_STATE.read(proposal, domain, f"nodes/{node}") for node in command.nodes)
-    expire_ms = command.expire_time.ToMilliseconds() + max(map(visit_within_ms, links))
-    command.expire_time.FromMilliseconds(min(expire_ms, proposal.wall_ms + MAX_TTL_S * 1000))
-    proposal.write(
-        domain, subject_of_command(command.command_id), COMMAND, command, principal=principal
+def affects_assignments(key: Key) -> bool:
+    """Returns whether a key belongs to a policy, job, release or domain setting that steps depend on."""
+    return key.aspect in _DOMAIN_ASPECTS or _is_about_releases(key) or source_of(key) is not None
+
+
+def _is_about_releases(key: Key) -> bool:
+    return (
+        key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
     )
+
+
+def _expire(rollout: Rollout, before: RolloutRun, holder: str) -> Decision:
+    """Ends a job at its deadline, keeping its last counts. The promotion makes its successful steps inert."""
+    record = RolloutRun()
+    record.CopyFrom(before)
+    record.MergeFrom(
+        RolloutRun(holder=before.holder or holder, revision=rollout.revision, target=rollout.target)
+    )
+    record.state, record.is_stalled = rollout_pb2.ROLLOUT_STATE_EXPIRED, False
+    record.reason = "the deadline passed before all nodes had run the job"
+    record.ClearField("state_time")
+    return Decision(rollout, NextRun(record, promotes=True))
+
+
+def _wakes_on(rollout: Rollout, selection: Selection) -> Change:
+    """Returns which row changes matter to an unfinished run. One that only waits for offline nodes needs none."""
+    is_behind, wakes_on = selection.flag("is_behind"), Change.NOTHING
+    if (
+        rollout.job
+        or not rollout.is_stable
+        or (selection.in_state("deferred", "blocked") & ~is_behind).any()
+    ):
+        wakes_on |= Change.FACTS
+    if is_reachable(
+        selection.snapshot, selection.rows[selection.in_state("deferred") & is_behind]
+    ).any():
+        wakes_on |= Change.MEASUREMENTS
+    return wakes_on | Change.POLICIES
+
+
+@lru_cache(256)
+def policies_behind(standings: bytes) -> list[tuple[str, str]]:
+    """Returns the domain and subject of each policy whose target a node does not hold."""
+    policies = sorted(Standings.FromString(standings).policies.items())
+    names = (name.split("/", 2) for name, standing in policies if not standing.holds_target)
+    return [(owner, subject) for _, owner, subject in names]

@@ -4,26 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.features.rollouts.accounts import NODE_STATES
+from controller.features.rollouts.counts import NODE_STATES, total
+from controller.features.rollouts.rollout import record_of
 from controller.fleet.facts import exists
+from controller.fleet.rollout.runs import runs_in
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
-from souverix.v1.rollout_pb2 import RolloutState
+from souverix.v1 import rollout_pb2
 
-_ENDED = (RolloutState.ROLLOUT_STATE_COMPLETED, RolloutState.ROLLOUT_STATE_ABORTED)
+_OPEN = (
+    rollout_pb2.ROLLOUT_STATE_WAITING,
+    rollout_pb2.ROLLOUT_STATE_RUNNING,
+    rollout_pb2.ROLLOUT_STATE_PAUSED,
+    rollout_pb2.ROLLOUT_STATE_TAIL,
+)
 
 
 def rollout_gauges(state: State) -> Iterator[GaugeValue]:
-    """Yields the nodes by state of each running rollout that a domain of this controller declares."""
-    for domain in state.authority.records:
-        is_own = state.authority.is_decided_by(state.controller, domain)
-        for subject in state.subjects_of(domain, "rollouts") if is_own else ():
-            run = ROLLOUT_RUN.read(state, domain, subject)
-            if run is None or run.state in _ENDED or not exists(state, domain, subject):
+    """Yields the nodes by state of each unfinished rollout that a domain of this controller owns."""
+    tree = state.authority
+    for domain in tree.records:
+        for run in runs_in(state, domain) if tree.is_decided_by(state.controller, domain) else ():
+            if not run.is_owner or (run.is_job and not exists(state, domain, run.subject)):
                 continue
-            name = f"{domain}/{subject.partition('/')[2]}"
-            for field in NODE_STATES:
-                count = sum(getattr(wave, field) for wave in run.waves)
-                yield catalogue.ROLLOUT_NODES, count, name, field
+            if (record := record_of(state, run, domain)).state in _OPEN:
+                label = f"{domain}/{run.subject if run.is_job else run.id}"
+                for field in NODE_STATES:
+                    yield catalogue.ROLLOUT_NODES, total(record.waves, field), label, field

@@ -1,285 +1,381 @@
-"""Sorts the nodes of a rollout into its waves, by what has become of them. Each selected node is counted once.
+"""Classifies the nodes of one domain for one rollout: their waves, their states and their next steps.
 
-A large domain is counted twice a second. So this reads no node, only the columns, and each distinct outline of attempts
-(`controller/fleet/rollout/history.py`) once.
+A large domain is counted twice a second, so this module reads only the columns of the read model. Nodes with the same
+standings and steps form a class, which is evaluated once.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Sequence
-from itertools import repeat
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from controller.features.commands.targets import may_be_updated
-from controller.features.rollouts.accounts import NODE_STATES
-from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.layers.attempts import belongs_to
-from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.rollout.attempts import IN_PROGRESS, UNAVAILABLE, State
-from controller.fleet.rollout.demands import Declaration
-from controller.fleet.rollout.history import in_progress, last_of, undone_by
-from controller.fleet.rollout.laying import is_due
-from controller.fleet.twin.change_rules import Level, check_levels
-from controller.readmodel.column_types import NEVER
+from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
+from controller.features.rollouts.rollout import Rollout, record_of, restrictions_of
+from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
+from controller.fleet.assignment import states as step_states
+from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
+from controller.fleet.assignment.rules import choose, id_of
+from controller.fleet.assignment.states import BROKEN, UNAVAILABLE, UNSUCCESSFUL, State
+from controller.fleet.facts import Facts
+from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.twin.change_rules import Level, check_levels, levels_above, without_windows
 from controller.readmodel.filter import rollout_filter
-from controller.readmodel.snapshot import ALL_ROWS, Snapshot, is_one_of
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import rollout_pb2
+from controller.readmodel.snapshot import Snapshot, is_one_of
+from souverix.internal.v1.assignment_pb2 import Standing, Standings
+from souverix.internal.v1.facts_pb2 import CanaryCandidate
+from souverix.v1 import node_pb2
 
-Rows = npt.NDArray[np.int64]
-Mask = npt.NDArray[np.bool_]
+#: The maximum number of steps of each kind, with and without a new slot, that one decision starts.
+MAX_STARTS: Final = 128
 
-#: Nodes whose updates are decided together. With fewer, each costs more time.
-MAX_BEGUN: Final = 128
+#: How often a strategy's condition is evaluated while nodes wait, because a filter can depend on the time.
+CONDITION_RECHECK_MS: Final = 30_000
 
-#: Modes in which a node gets an update: at once, or at its next visit.
-_REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
-
-_READY, _DEFERRED, _SUPERSEDED = map(NODE_STATES.index, ("ready", "deferred", "superseded"))
-
-#: For each of `NODE_STATES`: whether such a node is still to get the target.
-IS_DUE: Final = np.isin(NODE_STATES, ("ready", "deferred"))
-
-#: The field of `RolloutWaveCounts` for each state of an attempt. Nothing is known of a node in any other state.
-_COUNTED_AS: Final = {
-    int(each): "failed" if each is State.DRIFTED else each.name.lower() for each in State
-}
-
-#: Stand for a wave that follows from the node's id, and for one that the filters decide now.
+#: Special values of `NodeClass.wave`: the wave follows from the node's ID alone, or from the waves' filters too.
 _BY_ID, _BY_FILTERS = -1, -2
 
-#: Stands for a standing that is not worked out yet.
-_UNREAD: Final = -1
+#: How a step is counted. A step in an unknown state counts as silent.
+_STEP_STATES: Final = {int(each): each.name.lower() for each in State} | {
+    int(State.DRIFTED): "failed",
+    int(State.INCONCLUSIVE): "unchanged",
+}
+
+
+class NodeClass(NamedTuple):
+    """What a rollout knows about a group of equal nodes."""
+
+    #: One of `NODE_STATES`, or an empty string if the rollout does not concern the node.
+    state: str = ""
+    #: The wave in which the node started. It stays there, even if the filters no longer match.
+    wave: int = _BY_FILTERS
+    has_slot: bool = False
+    #: Whether the node has yet to get the target, and whether the target would change it.
+    is_behind: bool = False
+    changes: bool = False
+    #: Whether the three rules allow a step now, and to which revision.
+    may_step: bool = False
+    revision: str = ""
+    #: Whether the next step changes the node, and so needs a slot and a connection.
+    needs_update: bool = False
+    is_rollback: bool = False
+    is_broken: bool = False
+
+
+class Start(NamedTuple):
+    """A step to start."""
+
+    node: str
+    wave: int
+    kind: NodeClass
+
+    @property
+    def needs_slot(self) -> bool:
+        """Whether the step takes a new slot."""
+        return self.kind.needs_update and not self.kind.has_slot
 
 
 class OwnNodes(NamedTuple):
-    """The nodes of the own domain."""
+    """A summary of a domain's own nodes."""
 
-    waves: Sequence[rollout_pb2.RolloutWaveCounts]
-    #: Slots that they take.
-    used: rollout_pb2.RolloutTokens
-    #: For each wave, the ready nodes that need a slot.
-    needing_slots: Sequence[int]
-    #: The first of these, each with its wave, in order of the waves.
-    startable: Sequence[tuple[str, int]] = ()
-    #: Ready nodes that have a slot from an earlier attempt, each with its wave, and whether it is broken.
-    takeovers: Sequence[tuple[str, int, bool]] = ()
+    waves: Sequence[Counts]
+    used: int = 0
+    #: The number of nodes that wait only for a slot.
+    demand: int = 0
+    has_changes: bool = False
+    candidate: CanaryCandidate | None = None
+    #: The IDs of the failed nodes, sorted.
+    failed: Sequence[str] = ()
 
-
-class _Standing(NamedTuple):
-    """What the attempts of a node mean for one rollout."""
-
-    #: Index in `NODE_STATES`. `_READY`: it is still to get the target.
-    counted_as: int = _READY
-    wave: int = _BY_FILTERS
-    #: 1: it has begun, and counts whatever the filter says now. -1: an undo has nothing to undo there.
-    selection: int = 0
-    takes_slot: bool = False
-    #: It has a slot, and its attempt will not end by itself.
-    is_broken: bool = False
-    has_failed: bool = False
-    #: Another rollout updates it.
-    is_busy: bool = False
-    #: Bit n: the n-th later rollout has failed there, or has skipped it.
-    without_later: int = 0
+    @property
+    def failures_checksum(self) -> int:
+        """See `RolloutRun.failures_checksum`."""
+        return zlib.crc32(" ".join(self.failed).encode())
 
 
 class Selection(NamedTuple):
-    """The selected nodes: their rows, and for each its wave, its index in `NODE_STATES`, and its standing."""
+    """The nodes that a rollout concerns. Each array has one entry per node."""
 
+    snapshot: Snapshot
     rows: Rows
     waves: Rows
+    #: Indexes into `NODE_STATES`.
     states: Rows
-    standing: _Standing
+    #: Indexes into `classes`.
+    class_indexes: Rows
+    classes: Sequence[NodeClass]
 
+    def flag(self, name: str) -> Mask:
+        """Returns a boolean field of each node's class."""
+        return np.array([getattr(each, name) for each in self.classes], np.bool_)[
+            self.class_indexes
+        ]
 
-class RolloutNodes:
-    """The nodes as one round of one rollout sees them. Raises `InvalidWrite` for a filter that cannot be read.
+    def in_state(self, *states: str) -> Mask:
+        """Returns which nodes are in one of some states."""
+        return is_one_of(self.states, [NODE_STATES.index(each) for each in states])
 
-    `later` are from `controller.fleet.rollout.overlap`: a node that one of them selects is left to it. Without
-    `obeys_windows`, a node is ready although its maintenance window is closed.
-    """
+    def node(self, index: int) -> str:
+        """Returns the ID of a node."""
+        return self.snapshot.columns.ids.id_of(int(self.rows[index]))
 
-    def __init__(
-        self, rollout: Declaration, later: Sequence[Declaration] = (), *, obeys_windows: bool = True
-    ) -> None:
-        self._obeys_windows = obeys_windows
-        spec = rollout.spec
-        self.rollout, self.later = rollout, list(later)
-        self._node_filter, self._condition = (
-            rollout_filter(spec.node_filter, rollout.owner),
-            rollout_filter(spec.condition, rollout.owner),
-        )
-        self._waves = [rollout_filter(wave.node_filter, rollout.owner) for wave in spec.waves]
-        #: The standing for each code of the column `attempts`, one row for each field.
-        self._standings = np.empty((len(_Standing._fields), 0), np.int64)
-        #: For each row, a number from 0 to 99; -1 until it is needed.
-        self._percentiles = np.empty(0, np.int64)
-
-    def count(self, snapshot: Snapshot, domain: str, above: Sequence[Level]) -> OwnNodes:
-        """Returns how far the nodes of a domain are, and the first that can begin now. `above` is from `levels_for`."""
-        rows, waves, states, standing = selection = self.select(snapshot, {domain}, above)
-        in_domain = self._standing(snapshot, np.flatnonzero(snapshot.columns.in_domains({domain})))
-        unavailable = int(np.sum(in_domain.takes_slot))
-        used = rollout_pb2.RolloutTokens(
-            unavailable=unavailable, failures=unavailable + int(np.sum(in_domain.has_failed))
-        )
-        is_ready, has_slot = states == _READY, np.asarray(standing.takes_slot, np.bool_)
-        first = np.flatnonzero(is_ready & ~has_slot)
-        needing = np.bincount(waves[first], minlength=len(self._waves) + 1).tolist()
-        first = first[np.argsort(waves[first], kind="stable")][:MAX_BEGUN]
-        held = np.flatnonzero(is_ready & has_slot)
-        is_broken = np.asarray(standing.is_broken, np.bool_)
-        held = held[np.lexsort((waves[held], ~is_broken[held]))][:MAX_BEGUN]
-        id_of = snapshot.columns.ids.id_of
-        return OwnNodes(
-            self.counts(selection),
-            used,
-            needing,
-            [(id_of(int(rows[n])), int(waves[n])) for n in first],
-            [(id_of(int(rows[n])), int(waves[n]), bool(is_broken[n])) for n in held],
-        )
-
-    def counts(self, selection: Selection) -> list[rollout_pb2.RolloutWaveCounts]:
-        """Returns the counts of one domain by wave."""
+    def counts(self, wave_count: int) -> list[Counts]:
+        """Returns the counts by wave."""
         width = len(NODE_STATES)
-        cells = selection.waves * width + selection.states
-        table = np.bincount(cells, minlength=(len(self._waves) + 1) * width).reshape(-1, width)
+        cells = np.bincount(self.waves * width + self.states, minlength=wave_count * width)
         counts = [
-            rollout_pb2.RolloutWaveCounts(**dict(zip(NODE_STATES, row, strict=True)))
-            for row in table.tolist()
+            Counts(**dict(zip(NODE_STATES, row, strict=True)))
+            for row in cells.reshape(-1, width).tolist()
         ]
         for each in counts:
             each.succeeded_domains = int(each.succeeded > 0)
         return counts
 
-    def select(
-        self, snapshot: Snapshot, domains: Collection[str], above: Sequence[Level] | None
-    ) -> Selection:
-        """Returns the rollout's nodes in some domains. Without `above`, none of them is ready."""
-        rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)))
-        return self.select_among(snapshot, rows, above)
-
-    def select_among(
-        self, snapshot: Snapshot, rows: Rows, above: Sequence[Level] | None
-    ) -> Selection:
-        """Like `select`, among some rows."""
-        standing = self._standing(snapshot, rows)
-        selection = np.asarray(standing.selection)
-        matches = (selection > 0) | (self._node_filter(snapshot, ALL_ROWS)[rows] & (selection == 0))
-        # A node that keeps a slot from an earlier target is counted, also if it will not get this one.
-        is_counted = matches | (np.asarray(standing.takes_slot) > 0)
-        rows = rows[is_counted]
-        standing = self._standing(snapshot, rows)
-        states = np.where(matches[is_counted], standing.counted_as, _DEFERRED)
-        due = np.flatnonzero(states == _READY)
-        for number, other in enumerate(self.later):
-            if len(due):
-                spec = other.spec
-                is_left = rollout_filter(spec.node_filter, other.owner)(snapshot, rows[due])
-                is_left = is_left & (np.asarray(standing.without_later)[due] >> number & 1 == 0)
-                if not spec.undoes:
-                    is_left &= rollout_filter(spec.condition, other.owner)(snapshot, rows[due])
-                states[due[is_left]] = _SUPERSEDED
-                due = due[~is_left]
-        if len(due):
-            is_able = np.asarray(standing.is_busy)[due] == 0
-            is_able &= above is not None and self._can_begin(snapshot, rows[due], above)
-            states[due[~is_able]] = _DEFERRED
-        return Selection(
-            rows, self._waves_of(snapshot, rows, np.asarray(standing.wave)), states, standing
+    def summary(self, wave_count: int) -> OwnNodes:
+        """Returns what the domain reports about these nodes."""
+        is_candidate = (self.in_state("ready") & self.flag("changes")) | self.in_state(*IN_PROGRESS)
+        candidates = (
+            CanaryCandidate(node=e.node, wave=e.wave) for e in self._first(is_candidate, 1)
+        )
+        return OwnNodes(
+            self.counts(wave_count),
+            used=int(self.flag("has_slot").sum()),
+            demand=int((self.startable() & self._needs_slot()).sum()),
+            has_changes=bool(self.flag("changes").any()),
+            candidate=next(candidates, None),
+            failed=sorted(map(self.node, np.flatnonzero(self.in_state(*FAILED)).tolist())),
         )
 
-    def _standing(self, snapshot: Snapshot, rows: Rows) -> _Standing:
-        """Returns the standings of some rows: an array for each field."""
-        outlines = snapshot.columns.values["attempts"].values
-        if added := len(outlines) - self._standings.shape[1]:
-            self._standings = np.pad(self._standings, ((0, 0), (0, added)), constant_values=_UNREAD)
-        codes = snapshot.column("attempts", rows)
-        # The column remembers all outlines that it ever had. Most of them no node has any more.
-        for code in set(codes[self._standings[0].take(codes) == _UNREAD].tolist()):
-            record = facts_pb2.NodeAttempts.FromString(outlines[code])
-            self._standings[:, code] = self._standing_of(record)
-        return _Standing._make(self._standings.take(codes, axis=1))
+    def startable(self) -> Mask:
+        """Returns which nodes can take a step now, given a slot if they need one."""
+        return self.in_state("ready") & self.flag("may_step")
 
-    def _standing_of(self, record: facts_pb2.NodeAttempts) -> _Standing:
-        rollout, attempts = self.rollout, record.attempts
-        last, undone = last_of(attempts, rollout), undone_by(attempts, rollout)
-        own = {e.state for e in attempts if belongs_to(e, rollout.name, rollout.order.first_rank)}
-        has_left_out = any(int(e.state) in (State.FAILED, State.SKIPPED) for e in attempts)
-        failed_there = (last_of(attempts, other) for other in self.later if has_left_out)
-        standing = _Standing(
-            takes_slot=not own.isdisjoint(UNAVAILABLE),
-            is_broken=not own.isdisjoint(UNAVAILABLE - IN_PROGRESS),
-            is_busy=in_progress(attempts) not in (None, last, undone),
-            without_later=sum(
-                1 << number
-                for number, each in enumerate(failed_there)
-                if each is not None and int(each.state) in (State.FAILED, State.SKIPPED)
-            ),
+    def starts(self, slots: int, *, is_covered: bool) -> list[Start]:
+        """Returns the next steps: first those that need no new slot, and then up to `slots` others.
+
+        Unless the domain's budget `is_covered`, only repairs and rollbacks may reuse the slot of an earlier step.
+        """
+        startable, needs_slot = self.startable(), self._needs_slot()
+        if not is_covered:
+            startable &= ~self.flag("has_slot") | self.flag("is_broken") | self.flag("is_rollback")
+        return [
+            *self._first(startable & ~needs_slot, MAX_STARTS),
+            *self._first(startable & needs_slot, min(slots, MAX_STARTS)),
+        ]
+
+    def _needs_slot(self) -> Mask:
+        return self.flag("needs_update") & ~self.flag("has_slot")
+
+    def _first(self, mask: Mask, limit: int) -> list[Start]:
+        indexes = np.flatnonzero(mask)
+        indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
+        return [
+            Start(self.node(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
+            for i in indexes.tolist()
+        ]
+
+
+class RolloutNodes:
+    """Classifies nodes for a rollout. Raises `InvalidWrite` for an invalid filter.
+
+    An instance caches its classes, and is valid as long as the rollout and the policy's history stay the same.
+    """
+
+    def __init__(self, facts: Facts, rollout: Rollout) -> None:
+        self._facts, self.rollout = facts, rollout
+        run, strategy = rollout.run, rollout.strategy
+        self.wave_count = len(strategy.waves) + 1
+        self._waves = Waves(run.name, strategy)
+        self._condition = rollout_filter(strategy.condition, run.owner)
+        self._job_filter = rollout_filter(
+            rollout.job.spec.node_filter if rollout.job else "", run.owner
         )
-        if last is not None and last.target == rollout.target:
-            # There may be fewer waves now.
-            wave = _BY_ID if last.is_wave_by_id else min(last.wave, len(self._waves))
-            if not is_due(last, rollout):
-                name = _COUNTED_AS.get(last.state, "silent")
-                return standing._replace(
-                    counted_as=NODE_STATES.index(name),
-                    wave=wave,
-                    selection=1,
-                    has_failed=name == "failed",
+        self._classes: dict[tuple[int, bool], NodeClass] = {}
+
+    def select(self, snapshot: Snapshot, *, obeys_windows: bool = True) -> Selection:
+        """Returns the rollout's nodes in the run's domain. Those that cannot take a step now are deferred."""
+        rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
+        selection = self.classify(snapshot, rows)
+        is_ready, is_rollback = selection.in_state("ready"), selection.flag("is_rollback")
+        # A node that holds a slot rolls back immediately, despite any freeze or window.
+        is_ready &= ~(is_rollback & selection.flag("has_slot"))
+        for rolls_back in (False, True):
+            if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
+                able = self._can_step(
+                    selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
                 )
-            if int(last.state) in (State.STUCK, State.DRIFTED):
-                return standing._replace(wave=wave, selection=1)
-        if rollout.spec.undoes and undone is None:
-            return standing._replace(selection=-1)
-        is_command = rollout.spec.HasField("action")
-        forgotten = record.forgotten_command_rank if is_command else record.forgotten_target_rank
-        if last is None and 0 < rollout.rank <= forgotten:
-            return standing._replace(counted_as=_SUPERSEDED)
-        return standing
+                selection.states[group[~able]] = NODE_STATES.index("deferred")
+        return selection
 
-    def _waves_of(self, snapshot: Snapshot, rows: Rows, recorded: Rows) -> Rows:
-        """Returns the wave of each node. One that has begun stays in its wave, whatever the filters say now."""
-        waves = np.full(len(rows), len(self._waves))
-        for number in reversed(range(len(self._waves))):
-            wave = self.rollout.spec.waves[number]
-            in_wave = recorded < 0
-            if wave.node_filter:
-                in_wave = (recorded == _BY_FILTERS) & self._waves[number](snapshot, rows)
-            if wave.percent:
-                in_wave &= self._percentiles_of(snapshot, rows) < wave.percent
-            waves[in_wave] = number
-        return np.where(recorded < 0, waves, recorded)
+    def classify(self, snapshot: Snapshot, rows: Rows) -> Selection:
+        """Returns the rollout's nodes among `rows`, without checking whether the ready ones are available."""
+        rollout = self.rollout
+        rows = rows[~snapshot.in_stages((Stage.RETIRED,), rows)]
+        lead = record_of(self._facts, rollout.run, rollout.run.owner)
+        if not rollout.is_counted_in(lead):
+            lead.Clear()
+        canaries = [
+            row for node in lead.canaries if (row := snapshot.columns.ids.row_of(node)) is not None
+        ]
+        is_canary = is_one_of(rows, canaries)
+        waves = np.where(is_canary, 0, self._waves.of(snapshot, rows))
+        is_open = (waves < max(1, lead.released_waves)) | rollout.skips_waves | rollout.is_stable
+        classes, indexes = self._classes_of(
+            snapshot, rows, is_open, changes_nothing=lead.changes_nothing
+        )
 
-    def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
-        """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
-        if added := len(snapshot.columns) - len(self._percentiles):
-            self._percentiles = np.concatenate([self._percentiles, np.full(added, -1)])
-        if len(new := rows[self._percentiles[rows] < 0]):
-            ids, name = snapshot.columns.ids.column(new), zlib.crc32(self.rollout.name.encode())
-            hashes = map(zlib.crc32, ids.tolist(), repeat(name))
-            self._percentiles[new] = np.fromiter(hashes, np.int64, len(new)) % 100
-        return self._percentiles[rows]
+        started_in = np.array([each.wave for each in classes], np.int64)[indexes]
+        by_id = (started_in == _BY_ID) & ~is_canary
+        waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
+        waves = np.where(started_in < 0, waves, np.minimum(started_in, self.wave_count - 1))
+        states = np.array(
+            [NODE_STATES.index(e.state) if e.state else -1 for e in classes], np.int64
+        )[indexes]
+        kept = states >= 0
+        return Selection(snapshot, rows[kept], waves[kept], states[kept], indexes[kept], classes)
 
-    def _can_begin(self, snapshot: Snapshot, rows: Rows, above: Sequence[Level]) -> Mask:
-        able = is_one_of(snapshot.column("mode", rows), _REACHABLE)
-        able &= ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows) & self._condition(snapshot, rows)
-        able &= ~snapshot.column("awaits_attempts", rows)
-        if not self.rollout.spec.HasField("action"):
-            # Without a report, a downgrade cannot be told, and there is no way back.
-            able &= snapshot.column("report_ms", rows) != NEVER
-        if self.rollout.spec.override_constraints:
-            able &= not check_levels(above, snapshot.now_ms).reasons
+    def deadline_ms(self, selection: Selection) -> int | None:
+        """Returns when a window, a freeze or the condition can next change which nodes are ready, or None."""
+        snapshot, rows = selection.snapshot, selection.rows[selection.flag("is_behind")]
+        if not len(rows):
+            return None
+        values = snapshot.columns.values["constraints"].values
+        levels = levels_above(self._facts, self.rollout.run.domain) + [
+            Level("", node_pb2.Constraints.FromString(values[code]))
+            for code in np.unique(snapshot.column("constraints", rows)).tolist()
+        ]
+        deadlines_ms = [check_levels(levels, snapshot.now_ms).until_ms]
+        if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
+            deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
+        return min(filter(None, deadlines_ms), default=None)
+
+    def _can_step(
+        self, selection: Selection, group: Rows, *, is_rollback: bool, obeys_windows: bool
+    ) -> Mask:
+        snapshot, rows = selection.snapshot, selection.rows[group]
+        levels, is_emergency = restrictions_of(self._facts, self.rollout, is_rollback=is_rollback)
+        can_update = is_reachable(snapshot, rows) & ~snapshot.column("is_in_transit", rows)
+        can_update &= is_permitted(
+            snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
+        )
+        if not is_rollback:
+            can_update &= self._condition(snapshot, rows) | selection.flag("is_broken")[group]
+        can_pin = not check_levels(without_windows(levels), snapshot.now_ms).reasons
+        return np.where(selection.flag("needs_update")[group], can_update, can_pin)
+
+    def _classes_of(
+        self, snapshot: Snapshot, rows: Rows, is_open: Mask, *, changes_nothing: bool
+    ) -> tuple[list[NodeClass], Rows]:
+        """Returns the distinct classes, and the index of each node's class."""
+        rollout, values = self.rollout, snapshot.columns.values
+        if job := rollout.job:
+            inputs = self._job_filter(snapshot, rows) & (
+                snapshot.column("create_ms", rows) <= job.create_ms
+            )
         else:
-            able &= may_be_updated(snapshot, rows, above, obeys_windows=self._obeys_windows)
-        return able
+            inputs = snapshot.column("standings", rows)
+        steps = snapshot.column("steps", rows)
+        packed = inputs.astype(np.int64) << 32 | steps.astype(np.int64) << 1 | is_open
+        keys, firsts, indexes = np.unique(packed, return_index=True, return_inverse=True)
+
+        def evaluate(first: int) -> NodeClass:
+            outline = Assignment.FromString(values["steps"].values[steps[first]])
+            if rollout.history is None:
+                return _job_class(
+                    rollout, outline, is_selected=bool(inputs[first]), is_open=bool(is_open[first])
+                )
+            standing = standing_in(values["standings"].values[inputs[first]], rollout.run.name)
+            is_harmless = changes_nothing and standing is not None and not standing.changes
+            return _policy_class(
+                rollout.history, standing, outline, is_open=bool(is_open[first]) or is_harmless
+            )
+
+        self._classes = {
+            (key, changes_nothing): self._classes.get((key, changes_nothing)) or evaluate(first)
+            for key, first in zip(keys.tolist(), firsts.tolist(), strict=True)
+        }
+        return list(self._classes.values()), indexes
 
 
-def check_filters(spec: rollout_pb2.RolloutSpec) -> None:
-    """Raises `InvalidWrite` for a filter that cannot be read."""
-    RolloutNodes(Declaration("", "", spec, facts_pb2.RolloutOrder()))
+def standing_in(standings: bytes, policy: str) -> Standing | None:
+    """Returns a policy's entry in a value of the column "standings", or None if it does not concern the node."""
+    return Standings.FromString(standings).policies.get(policy)
+
+
+def _policy_class(
+    history: PolicyHistory, standing: Standing | None, outline: Assignment, *, is_open: bool
+) -> NodeClass:
+    step, target = step_of(outline, history.name) or Step(), id_of(history.target)
+    has_slot = step.state in UNAVAILABLE
+    if standing is not None and standing.target != target:
+        # The row is stale, or the node's domain has not approved this target.
+        return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
+    if standing is None or standing.holds_target:
+        return _holding_class(standing, step, target)
+    is_broken = step.state in BROKEN
+    revision = choose(history, standing.pinned, is_wave_open=is_open, needs_repair=is_broken)
+    pinned = history.find(standing.pinned)
+    is_rollback = pinned is not None and pinned.is_aborted and revision == id_of(history.stable)
+    is_held = in_progress(outline) not in (None, step) or (
+        standing.obstacle and (revision == target or not is_rollback)
+    )
+    return NodeClass(
+        "deferred" if is_held else "ready",
+        has_slot=has_slot,
+        is_behind=True,
+        changes=standing.changes,
+        may_step=revision != standing.pinned,
+        revision=revision,
+        needs_update=has_slot or (standing.stable_changes if is_rollback else standing.changes),
+        is_rollback=is_rollback,
+        is_broken=is_broken,
+    )
+
+
+def _holding_class(standing: Standing | None, step: Step, target: str) -> NodeClass:
+    """Classifies a node that needs no further step. Only a step to the target counts as a success or a failure."""
+    has_slot = step.state in UNAVAILABLE
+    if step.state and step.revision == target and step.state != State.INCONCLUSIVE.value:
+        return _started_class(step)
+    if step.state in step_states.IN_PROGRESS:
+        return _started_class(step)
+    if has_slot or (standing is not None and standing.has_failed):
+        return NodeClass("deferred", has_slot=has_slot)
+    if standing is None:
+        return NodeClass()
+    if standing.guarded:
+        return NodeClass("blocked")
+    return NodeClass("overridden" if standing.overridden_by else "unchanged")
+
+
+def _job_class(
+    rollout: Rollout, outline: Assignment, *, is_selected: bool, is_open: bool
+) -> NodeClass:
+    step = step_of(outline, rollout.run.name) or Step()
+    # A deleted job with the same name has another deadline.
+    has_started = (
+        rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
+    )
+    if has_started and not (step.revision != rollout.target and step.state in UNSUCCESSFUL):
+        return _started_class(step)
+    if not (is_selected or has_started):
+        return NodeClass()
+    has_slot = step.state in UNAVAILABLE
+    return NodeClass(
+        "deferred" if in_progress(outline) else "ready",
+        has_slot=has_slot,
+        is_behind=True,
+        changes=True,
+        may_step=(is_open or has_slot) and not (rollout.is_paused or rollout.is_aborted),
+        revision=rollout.target,
+        needs_update=True,
+        is_broken=step.state in BROKEN,
+    )
+
+
+def _started_class(step: Step) -> NodeClass:
+    wave = _BY_ID if step.is_wave_by_id else step.wave
+    return NodeClass(_STEP_STATES.get(step.state, "silent"), wave, step.state in UNAVAILABLE)

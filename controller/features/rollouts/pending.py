@@ -1,40 +1,53 @@
-"""Counts the rollouts that have yet to begin at a node. An absent node gets no layer, so it shows no drift."""
+"""Counts the rollouts that have yet to start on a node."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import numpy as np
 
-from controller.features.rollouts.nodes import IS_DUE, RolloutNodes, Rows
-from controller.fleet.rollout.demands import Declaration
-from controller.fleet.rollout.overlap import later_than, rollouts_reaching
+from controller.features.rollouts.engine import policies_behind
+from controller.features.rollouts.nodes import RolloutNodes
+from controller.features.rollouts.rollout import record_of, rollout_of
+from controller.features.rollouts.waves import Rows
+from controller.fleet.rollout.runs import Run
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
-from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
-from souverix.v1.rollout_pb2 import ROLLOUT_STATE_ABORTED, ROLLOUT_STATE_COMPLETED
+from souverix.v1 import rollout_pb2
+
+_ENDED = (
+    rollout_pb2.ROLLOUT_STATE_COMPLETED,
+    rollout_pb2.ROLLOUT_STATE_ABORTED,
+    rollout_pb2.ROLLOUT_STATE_EXPIRED,
+)
 
 
 def pending_rollouts(state: State, columns: NodeColumns, rows: Rows, now_ms: int) -> Column:
-    """Returns their number for each of some rows. `now_ms` is milliseconds since the epoch."""
-    counts, snapshot = np.zeros(len(rows), np.int32), Snapshot(columns, now_ms, {})
-    # Each group takes a pass over all rows, and most domains are reached by the same rollouts.
-    groups: dict[tuple[str, ...], tuple[list[Declaration], set[str]]] = {}
-    for code in np.flatnonzero(np.bincount(columns.column("domain", rows))):
+    """Returns for each row the number of targets that the node does not hold, plus the jobs that it has not started."""
+    codes, indexes = np.unique(columns.column("standings", rows), return_inverse=True)
+    standings = columns.values["standings"].values
+    counts: Column = np.array([len(policies_behind(standings[code])) for code in codes], np.int32)[
+        indexes
+    ]
+    jobs: dict[Run, set[str]] = defaultdict(set)
+    for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]
-        if reaching := rollouts_reaching(state, domain):
-            names = tuple(each.name for each in reaching)
-            groups.setdefault(names, (reaching, set()))[1].add(domain)
-    for reaching, domains in groups.values():
-        places = np.flatnonzero(columns.in_domains(domains, rows))
-        for rollout in reaching:
-            run = ROLLOUT_RUN.read(state, rollout.owner, rollout.subject)
-            if run is not None and run.state in (ROLLOUT_STATE_COMPLETED, ROLLOUT_STATE_ABORTED):
-                continue
-            try:
-                nodes = RolloutNodes(rollout, later_than(rollout, reaching))
-                selection = nodes.select_among(snapshot, rows[places], None)
-            except InvalidWrite:  # A later release wrote its filter.
-                continue
-            counts[places] += np.isin(rows[places], selection.rows[IS_DUE[selection.states]])
+        for owner in state.authority.path_of(domain) or ():
+            for subject in state.subjects_of(owner, "jobs"):
+                jobs[Run(owner, owner, subject)].add(domain)
+    for run, domains in jobs.items():
+        if record_of(state, run, run.owner).state in _ENDED or not (
+            rollout := rollout_of(state, run)
+        ):
+            continue
+        try:
+            nodes = RolloutNodes(state, rollout)
+        except InvalidWrite:  # A newer release wrote the filter.
+            continue
+        selection = nodes.classify(
+            Snapshot(columns, now_ms, {}), rows[columns.in_domains(domains, rows)]
+        )
+        counts += np.isin(rows, selection.rows[selection.flag("is_behind")])
     return counts

@@ -1,7 +1,6 @@
-"""Carries out rollouts in the domains of which this controller is master-of-record.
+"""Runs the rollout engine on the leader, and follows the steps of its nodes.
 
-Each domain updates its own nodes. It needs no other controller for this, as long as it has slots in the budget.
-`engine.py` decides what a domain does next, `following.py` when a node is updated.
+Each domain updates its own nodes, and needs no other controller as long as it has slots.
 """
 
 from __future__ import annotations
@@ -9,185 +8,237 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.engine import Engine, Step
-from controller.features.rollouts.following import follow
-from controller.features.rollouts.run import Run
+from controller.features.rollouts.engine import Decision, Engine, affects_assignments
+from controller.features.rollouts.rollout import record_of
+from controller.features.rollouts.waves import Rows
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.following import Followed, follow, needs_following
+from controller.fleet.assignment.record import outline_of, write_assignment
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import LATE_INTERVALS
 from controller.fleet.facts import Facts
-from controller.fleet.rollout.attempts import UNAVAILABLE
+from controller.fleet.rollout.runs import Run
+from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
-from controller.readmodel.snapshot import Snapshot
+from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    DELIVERY,
-    EXISTENCE,
-    LINK_STATE,
-    NODE_ATTEMPTS,
-    PLACEMENT,
-    ROLLOUT_RUN,
-)
+from federation.events import aspects
 from federation.events.identifiers import Key, Origin
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, rollout_pb2
 
-#: Seconds between two checks of a rollout: nodes come and go without any other event.
-POLL_INTERVAL_S = 2.0
+#: How often a domain with an unfinished rollout checks which children are reachable. No commit announces that.
+LINK_CHECK_S: Final = 2.0
 
-#: Rows that are brought up to date at once. Calls are not answered meanwhile.
-ROWS_AT_ONCE = 8
+#: The longest wait for a deadline, in case the wall clock is set meanwhile.
+MAX_WAIT_S: Final = 60.0
+
+#: Rows refreshed between two turns of the event loop.
+ROWS_AT_ONCE: Final = 8
+
+#: The queue key for finding the nodes to follow.
+_ALL_NODES: Final = "nodes"
+
+#: The aspects of a node that can advance its steps.
+_EVIDENCE: Final = (
+    aspects.ACTUAL_STATE,
+    aspects.LINK_STATE,
+    aspects.DELIVERY,
+    aspects.DESIRED_STATE,
+)
 
 
-class RolloutReconciler(Reconciler[Run | str]):
-    """The keys are runs, and nodes ("nodes/{id}") with attempts."""
+@dataclass(frozen=True, slots=True)
+class ChildLinks:
+    """The queue key for checking the links to a domain's children."""
+
+    domain: str
+
+
+class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
+    """Reconciles runs, links to children, and nodes ("nodes/{id}") with steps."""
 
     pause_s = 0.5
     needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._engine = Engine(self.state, self.me)
-        #: Nodes whose rows may not show the slots that they take. None: it is not known which these are.
-        self._changed: set[str] | None = None
+        self._engine = Engine(self.state, self.me, replica.nodes)
+        self._unreachable: dict[str, list[str]] = {}
+        #: The nodes whose assignment a report can change.
+        self._followed: set[str] = set()
+        self._assignments: dict[str, Assignments] = {}
+
+    async def run(self, journal: Journal) -> None:
+        """See `Reconciler.run`."""
+        with self.replica.nodes.listen(self._note_rows):
+            await super().run(journal)
 
     def begin(self) -> None:
-        """Adds all rollouts that affect the domains of this controller."""
-        self._engine, self._changed = Engine(self.state, self.me), None
+        """Queues all runs and all nodes with active steps."""
+        self._engine = Engine(self.state, self.me, self.replica.nodes)
+        self._followed.clear()
+        self._assignments.clear()
         self.queue.scan(self._engine.runs)
+        self.queue.add(_ALL_NODES)
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        if self._engine.note(applied):
-            self.queue.scan(self._engine.runs)
+        self.queue.add_all(self._engine.note(applied))
+        if applied.authority_changed or any(map(affects_assignments, applied.except_nodes())):
+            self._assignments.clear()
+            self.queue.add_all(self._followed)
         if applied.authority_changed:
-            self._changed = None
-        for key in applied.of(ROLLOUT_RUN):
-            for run in self._engine.runs_of(key):
-                self.queue.add(run)
-        changed = [
-            k
-            for k in applied.of(NODE_ATTEMPTS, EXISTENCE, PLACEMENT)
-            if k.subject.startswith("nodes/")
-        ]
-        for domain in {key.domain for key in changed}:
-            for run in self._engine.runs_in(domain):
-                self.queue.add(run)
-        for domain, subject, aspect in changed:
-            if (
-                aspect != EXISTENCE
-                and self.decides(domain)
-                and self.state.siblings(Key(domain, subject, NODE_ATTEMPTS))
+            self.queue.add(_ALL_NODES)
+        for domain, subject, _ in applied.of(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
+            if self.decides(domain) and self.state.siblings(
+                Key(domain, subject, aspects.NODE_ASSIGNMENT)
             ):
                 self.queue.add(subject)
-                if self._changed is not None:
-                    self._changed.add(subject)
-        for domain, subject, _ in applied.of(ACTUAL_STATE, LINK_STATE, DELIVERY):
-            if self.decides(domain) and self._has_attempts(node := subject.rpartition("/")[2]):
-                self.queue.add(f"nodes/{node}")
+        if self._followed:
+            nodes = (f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.of(*_EVIDENCE))
+            self.queue.add_all(filter(self._followed.__contains__, nodes))
 
-    async def reconcile(self, key: Run | str) -> Outcome:
+    def _note_rows(self, rows: Rows, change: Change) -> None:
+        self.queue.add_all(self._engine.note_rows(rows, change))
+
+    async def reconcile(self, key: Run | ChildLinks | str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        if isinstance(key, str):
-            return self._reconcile_node(key)
-        if not await self._read_changed():
-            return self.pause_s
-        snapshot = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
-        children = self.state.authority.children_of(key.domain)
-        unreachable = freshness_of(self.replica).lost(children) if children else ()
-        step = self._engine.decide(
-            key, Origin(self.me, self.replica.incarnation), snapshot, unreachable
-        )
-        if isinstance(step, Step):
-            return partial(self._write, step=step)
-        return None if step is None else POLL_INTERVAL_S
+        if isinstance(key, Run):
+            return await self._reconcile_run(key)
+        if isinstance(key, ChildLinks):
+            self._check_links(key.domain)
+            return LINK_CHECK_S if self._engine.active_in(key.domain) else None
+        if key == _ALL_NODES:
+            return self._queue_nodes_with_steps()
+        return self._reconcile_node(key)
 
-    async def _read_changed(self) -> bool:
-        """Brings the rows up to date on which the budget depends. Returns False while some were never read."""
-        nodes = self.replica.nodes
-        if self._changed is None:
-            if (outdated := nodes.outdated()) is None:
-                return False
-            self._changed = set(outdated)
-            self.queue.scan(self._open_nodes)
-        while self._changed:
-            count = min(len(self._changed), ROWS_AT_ONCE)
-            nodes.update_now([self._changed.pop() for _ in range(count)])
-            if self._changed:
+    # Runs.
+
+    async def _reconcile_run(self, run: Run) -> Outcome:
+        if self._engine.is_needed(run):
+            while not self._engine.refresh(ROWS_AT_ONCE):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
-        return self._changed is not None
+        origin = Origin(self.me, self.replica.incarnation)
+        decision = self._engine.decide(run, origin, wall_clock_ms(), self._check_links(run.domain))
+        if decision is None:
+            return None
+        if self.state.authority.children_of(run.domain):
+            self.queue.add(ChildLinks(run.domain), LINK_CHECK_S)
+        return (
+            partial(self._write, decision=decision)
+            if decision.has_writes
+            else _wait_s(decision.deadline_ms)
+        )
 
-    def _open_nodes(self) -> Iterator[str]:
-        """Yields the nodes with an attempt that time alone can end."""
-        columns = self.replica.nodes.columns
-        records = map(facts_pb2.NodeAttempts.FromString, columns.values["attempts"].values)
-        is_open = np.array([_is_open(record) for record in records])[columns.column("attempts")]
-        domains = set(filter(self.decides, self.state.authority.records))
-        return columns.subjects(np.flatnonzero(is_open & columns.in_domains(domains)))
+    def _check_links(self, domain: str) -> list[str]:
+        """Returns a domain's unreachable children, and queues its runs if they have changed."""
+        children = self.state.authority.children_of(domain)
+        unreachable = freshness_of(self.replica).lost(children) if children else []
+        if unreachable != self._unreachable.get(domain, []):
+            self._unreachable[domain] = unreachable
+            self.queue.add_all(self._engine.active_in(domain))
+        return unreachable
 
-    def _has_attempts(self, node: str) -> bool:
-        """Tells whether a node may have attempts. Most reports are of nodes without any, so this reads only a row."""
-        columns = self.replica.nodes.columns
-        row = columns.ids.row_of(node)
-        is_in_row = row is not None and bool(columns.column("attempts")[row])
-        return is_in_row or f"nodes/{node}" in (self._changed or ())
-
-    def _write(self, proposal: Proposal, step: Step) -> PendingWrite | None:
-        """Drafts a step, and records that its rollout has entered another state, or that its next wave begins."""
-        run = step.run
-        before = run.key_in(run.domain).read(proposal) or facts_pb2.RolloutRun()
-        rest = self._engine.write(proposal, step)
-        current = run.key_in(run.domain).read(proposal) or before
-        if (current.state, current.released_waves) != (before.state, before.released_waves):
+    def _write(self, proposal: Proposal, decision: Decision) -> PendingWrite | None:
+        """Drafts a decision, with an audit entry if the rollout changes its state or opens a wave."""
+        run = decision.rollout.run
+        before = record_of(proposal, run, run.domain)
+        rest = self._engine.write(proposal, decision)
+        after = record_of(proposal, run, run.domain)
+        if (after.state, after.released_waves) != (before.state, before.released_waves):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
                 resource=run.name,
-                reason=rollout_pb2.RolloutState.Name(current.state),
-                message=current.reason,
+                reason=rollout_pb2.RolloutState.Name(after.state),
+                message=after.reason,
                 way=audit_pb2.AUDIT_WAY_ROLLOUT,
-                details={"released_waves": str(current.released_waves)},
+                details={"revision": after.revision, "released_waves": str(after.released_waves)},
             )
-            # Below the owner, the run is not a fact of the rollout itself.
-            add_changes(record, changes_between("rollout_run", before, current))
+            add_changes(record, changes_between("rollout_run", before, after))
             self.audit(proposal, run.domain, record)
-        return None if rest is None else partial(self._write, step=rest)
+        return None if rest is None else partial(self._write, decision=rest)
+
+    # Nodes.
+
+    def _queue_nodes_with_steps(self) -> Outcome:
+        """Queues the nodes that an earlier leader or master-of-record was following."""
+        if (outdated := self.replica.nodes.outdated()) is None:
+            return self.pause_s
+        self.queue.scan(partial(self._nodes_with_steps, outdated))
+        return None
+
+    def _nodes_with_steps(self, outdated: list[str]) -> Iterator[str | None]:
+        columns = self.replica.nodes.columns
+        for domain in list(filter(self.decides, self.state.authority.records)):
+            rows = np.flatnonzero(columns.in_domains({domain}))
+            codes = columns.column("steps", rows)
+            for code in np.unique(codes).tolist():
+                if code and needs_following(
+                    columns.values["steps"].values[code], self._assignments_in(domain)
+                ):
+                    yield from columns.subjects(rows[codes == code])
+                yield None
+        yield from outdated
 
     def _reconcile_node(self, subject: str) -> Outcome:
-        if (followed := self._followed(self.state, subject)) is None:
+        self._followed.discard(subject)
+        if (domain := self._own_domain_of(self.state, subject)) is None:
             return None
-        _, record, is_changed = followed
-        if is_changed:
-            return partial(self._write_attempts, subject=subject)
-        return POLL_INTERVAL_S if _is_open(record) else None
+        assignments = self._assignments_in(domain)
+        followed = self._follow(assignments, subject)
+        if (
+            followed.deadline_ms
+            or followed.is_changed
+            or needs_following(outline_of(followed.record), assignments)
+        ):
+            self._followed.add(subject)
+        return (
+            partial(self._write_assignment, subject=subject)
+            if followed.is_changed
+            else _wait_s(followed.deadline_ms)
+        )
 
-    def _write_attempts(self, proposal: Proposal, subject: str) -> None:
-        if (followed := self._followed(proposal, subject)) is not None and followed[2]:
-            proposal.write(
-                followed[0], subject, NODE_ATTEMPTS, followed[1], principal=self.principal
-            )
+    def _write_assignment(self, proposal: Proposal, subject: str) -> None:
+        if (domain := self._own_domain_of(proposal, subject)) is not None:
+            followed = self._follow(Assignments(proposal, domain), subject)
+            if followed.is_changed:
+                write_assignment(proposal, domain, subject, followed.record, self.principal)
 
-    def _followed(
-        self, facts: Facts, subject: str
-    ) -> tuple[str, facts_pb2.NodeAttempts, bool] | None:
-        """Returns a node's domain and the result of `follow`; None if this controller does not decide there."""
-        node_at = find_node(facts, subject)
-        if node_at is None or not self.decides(domain := node_at.home.domain):
-            return None
+    def _follow(self, assignments: Assignments, subject: str) -> Followed:
         was_just_heard = partial(self._was_just_heard, subject)
-        return domain, *follow(facts, domain, subject, wall_clock_ms(), was_just_heard)
+        return follow(
+            assignments.facts,
+            assignments.domain,
+            subject,
+            wall_clock_ms(),
+            was_just_heard,
+            assignments,
+        )
+
+    def _own_domain_of(self, facts: Facts, subject: str) -> str | None:
+        """Returns a node's domain, or None if this controller is not its master-of-record."""
+        node_at = find_node(facts, subject)
+        return node_at.home.domain if node_at and self.decides(node_at.home.domain) else None
+
+    def _assignments_in(self, domain: str) -> Assignments:
+        if domain not in self._assignments:
+            self._assignments[domain] = Assignments(self.state, domain)
+        return self._assignments[domain]
 
     def _was_just_heard(self, subject: str) -> bool:
-        """Tells whether a node has given a sign of life now. In a large zone, a dead one stays LIVE for a while."""
+        """Returns whether a node's last heartbeat is recent. In a large zone, a dead node stays LIVE for a while."""
         now_s = time.monotonic()
         measured = self.replica.connectivity.measured(subject.partition("/")[2], now_s)
         if measured is None or measured.last_seen_s is None:
@@ -196,7 +247,9 @@ class RolloutReconciler(Reconciler[Run | str]):
         return now_s - measured.last_seen_s <= (1 + LATE_INTERVALS) * interval_s
 
 
-def _is_open(record: facts_pb2.NodeAttempts) -> bool:
-    return any(
-        int(each.state) in UNAVAILABLE and not each.has_succeeded for each in record.attempts
+def _wait_s(deadline_ms: int | None) -> float | None:
+    return (
+        None
+        if deadline_ms is None
+        else min(MAX_WAIT_S, max(1, deadline_ms - wall_clock_ms()) / 1000)
     )

@@ -1,93 +1,100 @@
-"""What one domain does next about a rollout: how it divides the budget, how many nodes it may begin, and how far it is.
+"""Computes a domain's next record for a rollout from its own nodes and the records of its neighbors.
 
-`RolloutRun` is the domain's record. The domain reads the record of the domain above, and those of the domains below.
+Counts and requests for slots travel up the tree. Open waves and granted slots travel down.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Container, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from controller.features.rollouts.accounts import (
-    Rollout,
+    domain_of,
     free_written_off,
+    has_slots,
+    held,
     settle_slots,
     write_off,
 )
+from controller.features.rollouts.counts import ACTIVE, FAILED, added_up, total
 from controller.features.rollouts.nodes import OwnNodes
-from controller.features.rollouts.progress import (
-    UPDATING,
-    RolloutProgress,
-    act,
-    advance,
-    follow_approval,
-    pause_after_change,
+from controller.features.rollouts.progress import advance, has_evidence, is_complete, set_state
+from controller.features.rollouts.rollout import (
+    Rollout,
+    record_of,
+    rollout_of,
+    why_unapproved_below,
 )
-from controller.features.rollouts.progress import State as ProgressState
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.facts import exists
-from controller.fleet.rollout.contents import why_payload_lost
-from controller.fleet.rollout.demands import (
-    Declaration,
-    declaration_of,
-    demands_along,
-    missing_approval,
-)
-from controller.fleet.rollout.edits import why_waiting
-from controller.fleet.supply.release_index import ReleaseIndex
-from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
-from federation.events.identifiers import Key, Origin
+from controller.fleet.facts import some_of
+from controller.fleet.revisions.gates import why_changed, why_missing
+from controller.fleet.rollout.runs import Run
+from controller.fleet.rollout.strategy import aborts_on_failure, budget_of
+from federation.events.identifiers import Origin
 from federation.state.names import lost_in
 from federation.state.state import State
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
-_ENDED = (ProgressState.TAIL, ProgressState.COMPLETED)
-_STOPPING = (rollout_pb2.ROLLOUT_ACTION_PAUSE, rollout_pb2.ROLLOUT_ACTION_ABORT)
+#: How many nodes or domains a reason names.
+MAX_NAMED: Final = 3
+
+_UPDATING: Final = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
+
+_HOLDER_REPLACED: Final = (
+    "the master-of-record was replaced or restored from a backup, so disconnected domains may hold slots that it does "
+    "not know of; resume the rollout when they have reconnected"
+)
 
 
-class Run(NamedTuple):
-    """What one domain does about a rollout."""
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What a domain knows about the rest of the tree."""
 
-    domain: str
-    #: The domain that declares the rollout.
-    owner: str
-    #: The rollout in that domain, as "rollouts/{id}".
-    subject: str
-
-    @property
-    def name(self) -> str:
-        """The name of the rollout."""
-        return f"domains/{self.owner}/{self.subject}"
-
-    def key_in(self, domain: str) -> Key[facts_pb2.RolloutRun]:
-        """Returns the key of a domain's record. That of the owner belongs to the rollout, so that watches show it."""
-        rollout_id = self.subject.partition("/")[2]
-        is_owner = domain == self.owner
-        subject = self.subject if is_owner else f"runs/{self.owner}.{rollout_id}"
-        return Key(domain, subject, ROLLOUT_RUN)
+    #: The records of the owner and of the parent domain. Both are None for the owner itself.
+    lead: RolloutRun | None = None
+    parent: RolloutRun | None = None
+    children: Sequence[RolloutRun] = ()
+    #: The children that have not reported on the target, and how many of them are expected to report soon.
+    silent: Sequence[str] = ()
+    awaited: int = 0
+    unreachable: Container[str] = ()
+    retired: Container[str] = ()
+    #: Whether the domain's slots come from a controller that cannot see it, and may free them at any time.
+    is_unseen: bool = False
+    #: For the owner: why some nodes are waiting for a user, and which release no longer has its recorded digest.
+    obstacle: str = ""
+    changed_release: str = ""
 
 
-class RunDecision(NamedTuple):
-    """What to do."""
+class Stop(NamedTuple):
+    """A pause or an abort that a controller decides."""
 
-    run: facts_pb2.RolloutRun
-    #: Number of nodes that may take a slot now.
-    slots: int
-    #: Number of waves whose nodes may begin. 0: none may.
-    released_waves: int
-    #: Whether the domain has a slot for each open attempt. Another holder, or a larger budget, may have begun them.
-    is_covered: bool
+    #: Identifies the event. A cause that a user has resumed does not stop the rollout again.
+    cause: str
+    reason: str
+    abort: bool = False
 
 
-def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
-    """Returns who holds the slots of a domain: the controller that decides there, with the incarnation of its log. One
-    controller can decide in several domains.
+class NextRun(NamedTuple):
+    """The result of `next_run`."""
 
-    The last part is the term in which it began. If it comes back after another controller, it is another holder: it
-    may have returned slots that the domain above does not know of yet.
+    record: RolloutRun
+    #: How many of the domain's own nodes may take a slot.
+    slots: int = 0
+    #: Whether the domain's budget covers all slots in use. It may not after a transfer or a budget reduction.
+    is_covered: bool = False
+    promotes: bool = False
+    stop: Stop | None = None
+
+
+def holder_of(before: RolloutRun, state: State, domain: str, origin: Origin) -> str:
+    """Returns who holds a domain's slots: its master-of-record, with the log's incarnation and its first term.
+
+    A controller that regains authority is a new holder, because it may have returned slots that its parent has not
+    heard of.
     """
     controller = f"{domain}/{origin.controller}/{origin.incarnation}/"
     if before.holder.startswith(controller):
@@ -95,172 +102,211 @@ def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: O
     return f"{controller}{state.authority.records[domain].term}"
 
 
-def rollout_in(state: State, run: Run, unreachable: Collection[str] = ()) -> Rollout | None:
-    """Returns a rollout as one domain sees it, or None if it does not exist. `unreachable` names the domains directly
-    below that cannot be reached.
-    """
-    record = state.authority.records.get(run.domain)
-    spec_write = state.winner(Key(run.owner, run.subject, ROLLOUT))
-    if spec_write is None or record is None or not exists(state, run.owner, run.subject):
-        return None
-    rollout = declaration_of(state, run.owner, run.subject)
-    children = state.authority.children_of(run.domain)
-    reported = {child: run.key_in(child).read(state) for child in children}
-    is_owner = run.domain == run.owner
-    above = None if is_owner else run.key_in(record.parent).read(state)
-    target = rollout.target
-    return Rollout(
-        rollout,
-        top=None if is_owner else run.key_in(run.owner).read(state),
-        above=None if is_owner else above or facts_pb2.RolloutRun(),
-        below=[
-            as_counted(record, rollout, is_cut_off=child in unreachable)
-            for child, record in reported.items()
-            if record is not None
-        ],
-        unheard=[
-            child for child, each in reported.items() if each is None or each.target != target
-        ],
-        missing_approval=missing_approval(state, rollout, run.domain),
-        obstacle=_obstacle(state, run, rollout) if is_owner else "",
-        retired=state.authority.retired,
+def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]) -> Surroundings:
+    """Reads the records of a run's neighbors. `unreachable` lists the child domains that are disconnected."""
+    run, tree = rollout.run, state.authority
+    children = {child: record_of(state, run, child) for child in tree.children_of(run.domain)}
+    for child in children.keys() & unreachable:
+        mark_unreachable(children[child], rollout)
+    silent = [
+        name
+        for name, each in children.items()
+        if rollout.is_staged and not rollout.is_counted_in(each)
+    ]
+    # A child that has not approved the revision will not report on it.
+    views = (
+        rollout_of(state, run._replace(domain=each)) for each in silent if each not in unreachable
+    )
+    target = rollout.history.target if rollout.history and run.is_owner else None
+    return Surroundings(
+        lead=None if run.is_owner else record_of(state, run, run.owner),
+        parent=None if run.is_owner else record_of(state, run, tree.records[run.domain].parent),
+        children=[each for each in children.values() if each.holder],
+        silent=silent,
+        awaited=sum(each is not None and each.revision == rollout.revision for each in views),
+        unreachable=unreachable,
+        retired=tree.retired,
         is_unseen=_is_unseen(state, run),
+        obstacle=_obstacle(state, rollout) if run.is_owner else "",
+        changed_release=why_changed(state, target) if target else "",
     )
 
 
-def _is_unseen(state: State, run: Run) -> bool:
-    """Tells whether the slots of a domain come from a controller that cannot see it, because an id on the way clashes.
-
-    That controller frees them when the rollout is resumed, and does not wait for this domain.
-    """
-    table = state.authority
-    return any(
-        table.is_decided_by(controller, parent)
-        for parent, domain in pairwise(table.path_of(run.domain) or ())
-        for link in lost_in(state, f"domains/{domain}")
-        if table.is_within(parent, link) and not table.is_within(run.owner, domain)
-        # Above the link, the id means the domain that has won it.
-        if state.controller not in table.controllers_above(link)[1:]
-        for controller in table.controllers_above(link)[1:]
-    )
-
-
-def _obstacle(state: State, run: Run, rollout: Declaration) -> str:
-    """Returns why nodes wait for an approval, a lost payload or a new revision; empty if they do not."""
-
-    def defers_nodes(domain: str) -> bool:
-        reported = run.key_in(domain).read(state)
-        return reported is not None and any(wave.deferred for wave in reported.waves)
-
-    for domain in (
-        () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
-    ):
-        if defers_nodes(domain):
-            return missing_approval(state, rollout, domain)
-    if defers_nodes(run.owner):
-        index, below = ReleaseIndex(state), state.authority.subtree_of(run.owner)[1:]
-        with_artifacts = (each for each in below if any(state.subjects_of(each, "artifacts")))
-        for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
-            if lost := why_payload_lost(state, index, domain, rollout.spec):
-                return lost
-    return why_waiting(state, rollout)
-
-
-def as_counted(
-    record: facts_pb2.RolloutRun, rollout: Declaration, *, is_cut_off: bool
-) -> facts_pb2.RolloutRun:
-    """Returns the record of a domain below as it counts now."""
-    will_retry = record.round < rollout.order.retry_round
+def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
+    """Adjusts a copy of a disconnected domain's record, so that no wave waits for the domain."""
     for wave in record.waves:
-        if will_retry:
-            wave.ready += wave.failed + wave.stuck
-            wave.failed = wave.stuck = 0
-        if is_cut_off:  # Its nodes are away, so that no wave waits for them.
-            wave.deferred += wave.ready + wave.updating + wave.soaking
-            wave.ready = wave.updating = wave.soaking = 0
-    return record
+        wave.deferred += total([wave], *ACTIVE)
+        wave.ready = wave.updating = wave.soaking = 0
+    record.awaited_domains = 0
+    if record.candidate.node:
+        record.candidate.is_unreachable = True
+    if not rollout.is_counted_in(record):
+        record.lacking = 0
 
 
 def next_run(
-    before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: OwnNodes
-) -> RunDecision:
-    """Returns the next record of a domain. `holder` is from `holder_of`."""
-    declaration, above = rollout.declaration, rollout.above
-    target, order = declaration.target, declaration.order
-    reported = [run for run in rollout.below if run.target == target]
-    run = facts_pb2.RolloutRun(holder=holder, target=target, round=order.round)
-    if before.holder == holder:
-        # Another holder begins without slots: it may not know which ones are in use.
-        for name in ("above", "below"):
-            getattr(run, name).MergeFrom(getattr(before, name))
-    run.waves.extend(added_up([own.waves, *(each.waves for each in reported)]))
-    run.silent_domains = len(rollout.unheard) + sum(each.silent_domains for each in reported)
-    if above is None:
-        progress = _progress(before, holder, rollout, run)
-        run.state, run.reason = int(progress.state), progress.reason  # type: ignore[assignment]
-        run.released_waves, run.followed_order = progress.released_waves, order.number
-        has_ended = progress.state in _ENDED and not rollout.obstacle
-        run.reached_tail = has_ended or (before.reached_tail and before.target == target)
-        if run.state == before.state:
-            run.state_time.CopyFrom(before.state_time)
-        owner_run = run
-    else:
-        owner_run = rollout.top or facts_pb2.RolloutRun()
-        run.followed_order = owner_run.followed_order
-    if run.followed_order != before.followed_order:
-        write_off(run, rollout)
-    free_written_off(run, rollout)
-    # An edit or a stop can arrive before the record that follows from it. And a domain that is cut off stops by itself.
-    is_active = (
-        (owner_run.target, owner_run.round) == (target, order.round)
-        and int(owner_run.state) in UPDATING
-        and order.action not in _STOPPING
-        and not (rollout.missing_approval or rollout.is_unseen)
-        and not why_unsafe(declaration, run.waves, is_whole=False)
+    before: RolloutRun, holder: str, rollout: Rollout, around: Surroundings, own: OwnNodes
+) -> NextRun:
+    """Returns a domain's next record and what follows from it. `holder` is the result of `holder_of`."""
+    run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
+    _count(run, rollout, around, own)
+    stop = _stop_for_failures(before, run, rollout, own)
+    if before.holder != holder and before.state in _UPDATING and rollout.is_staged:
+        stop = stop or Stop(holder, _HOLDER_REPLACED)
+    # After a budget reduction, descendants return their slots and then receive fewer.
+    may_spend = not (
+        stop or around.is_unseen or (around.lead is not None and around.lead.uncovered)
     )
-    released = owner_run.released_waves if is_active else 0
-    # After the budget was reduced, the domains below give back what they have, and get less.
-    is_reduced = above is not None and owner_run.uncovered.unavailable > 0
-    ready = 0 if is_reduced else sum(own.needing_slots[:released])
-    slots = settle_slots(run, rollout, own.used, ready)
-    return RunDecision(run, slots, released, not (is_reduced or run.uncovered.unavailable))
+    slots = _settle(before, run, rollout, around, own if may_spend else own._replace(demand=0))
+    if rollout.is_counted_in(before) and is_finished(before) and is_finished(run):
+        # A finished rollout is history. Nodes that join or leave later cause no events.
+        del run.waves[:]
+        run.waves.extend(before.waves)
+    promotes = rollout.run.is_owner and _lead(
+        before, run, rollout, around, is_stopping=stop is not None
+    )
+    return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop)
 
 
-def _progress(
-    before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, run: facts_pb2.RolloutRun
-) -> RolloutProgress:
-    """Returns the progress of a rollout in the domain that declares it."""
-    order = rollout.declaration.order
-    progress = RolloutProgress(ProgressState.WAITING)
-    if before.target == run.target:
-        # After an edit or a retry, waves that are good enough pass again at once.
-        released = before.released_waves if before.round == run.round else 1
-        progress = RolloutProgress(ProgressState(before.state), released, before.reason)
-    progress = follow_approval(progress, rollout.missing_approval)
-    if before.holder not in ("", holder):
-        progress = pause_after_change(progress)
-    if order.number != before.followed_order or order.action in _STOPPING:
-        progress = act(progress, order.action, order.reason)
-    progress = advance(progress, rollout.declaration, run.waves, run.silent_domains)
-    if progress.state is ProgressState.TAIL or (
-        progress.state is ProgressState.RUNNING and rollout.obstacle
-    ):
-        progress = replace(progress, reason=rollout.obstacle)
-    # It may have been resumed, or have found further nodes.
-    return follow_approval(progress, rollout.missing_approval)
+def is_finished(run: RolloutRun) -> bool:
+    """Returns whether a subtree has nothing left to do or to watch."""
+    return is_complete(run) and not (has_slots(run) or total(run.waves, "failed", "blocked"))
 
 
-def added_up(
-    domains: Sequence[Sequence[rollout_pb2.RolloutWaveCounts]],
-) -> list[rollout_pb2.RolloutWaveCounts]:
-    """Adds up the counts of several domains by wave. The first one says how many waves there are."""
-    fields = [field.name for field in rollout_pb2.RolloutWaveCounts.DESCRIPTOR.fields]
-    totals = []
-    for number in range(len(domains[0])):
-        parts = [waves[number] for waves in domains if number < len(waves)]
-        totals.append(
-            rollout_pb2.RolloutWaveCounts(
-                **{name: sum(getattr(part, name) for part in parts) for name in fields}
-            )
+def _count(run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNodes) -> None:
+    """Sums up the domain's own nodes and the reports of its children."""
+    reports = list(filter(rollout.is_counted_in, around.children))
+    run.waves.extend(added_up([own.waves, *(each.waves for each in reports)]))
+    run.silent_domains = len(around.silent) + sum(each.silent_domains for each in reports)
+    run.awaited_domains = around.awaited + sum(each.awaited_domains for each in reports)
+    run.has_changes = own.has_changes or any(each.has_changes for each in reports)
+    run.is_stable = (
+        rollout.is_stable and not around.silent and all(each.is_stable for each in reports)
+    )
+    tolerating = (
+        each for each in reports if not why_unsafe(rollout.strategy, each.waves, is_whole=False)
+    )
+    run.failures = len(own.failed) + sum(total(each.waves, *FAILED) for each in tolerating)
+    run.failures_checksum = own.failures_checksum
+    offered = [
+        each for each in (own.candidate, *(e.candidate for e in reports)) if each and each.node
+    ]
+    if offered and not (rollout.is_stable or has_evidence(run)):
+        run.candidate.CopyFrom(
+            min(offered, key=lambda each: (each.is_unreachable, each.wave, each.node))
         )
-    return totals
+
+
+def _stop_for_failures(
+    before: RolloutRun, run: RolloutRun, rollout: Rollout, own: OwnNodes
+) -> Stop | None:
+    """Applies `on_failure` if a new failure exceeds a limit. Resuming therefore accepts the failures so far."""
+    known = before if rollout.is_counted_in(before) else RolloutRun()
+    is_new = run.failures > known.failures or (
+        run.failures == known.failures and run.failures_checksum != known.failures_checksum
+    )
+    reason = why_unsafe(rollout.strategy, run.waves, is_whole=rollout.run.is_owner)
+    if rollout.is_aborted or not (is_new and reason):
+        return None
+    if own.failed:
+        reason += f" ({some_of(own.failed, MAX_NAMED)} in {rollout.run.domain})"
+    if not (abort := aborts_on_failure(rollout.strategy)):
+        reason += "; fix the cause and retry, abort, or resume to accept the failures"
+    return Stop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)
+
+
+def _settle(
+    before: RolloutRun, run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNodes
+) -> int:
+    """Updates the slot accounts, and returns how many of the domain's own nodes may take a slot."""
+    parent, children = around.parent, around.children
+    if before.holder == run.holder:
+        # A new holder starts without slots, because it may not know which ones are in use.
+        run.above.MergeFrom(before.above)
+        run.below.MergeFrom(before.below)
+    run.epoch = rollout.epoch if around.lead is None else around.lead.epoch
+    if run.epoch != before.epoch:
+        write_off(run, parent, children)
+    free_written_off(run, parent, children, around.retired)
+    slots = settle_slots(
+        run, parent, children, budget=budget_of(rollout.strategy), used=own.used, demand=own.demand
+    )
+    run.used = own.used + sum(each.used for each in children)
+    responsive = {
+        each.holder for each in children if domain_of(each.holder) not in around.unreachable
+    }
+    withholding = {
+        domain_of(holder)
+        for holder, each in run.below.items()
+        if held(each) and holder not in responsive
+    }
+    withholding.update(*(each.withholding_domains for each in children))
+    run.withholding_domains.extend(sorted(withholding)[:MAX_NAMED])
+    return slots
+
+
+def _lead(
+    before: RolloutRun,
+    run: RolloutRun,
+    rollout: Rollout,
+    around: Surroundings,
+    *,
+    is_stopping: bool,
+) -> bool:
+    """Sets the owner's fields, and returns whether the target has become stable."""
+    run.released_waves = 1
+    if rollout.is_counted_in(before):
+        run.released_waves = min(max(1, before.released_waves), len(run.waves))
+        run.changes_nothing = before.changes_nothing
+        run.canaries.extend(before.canaries)
+    if rollout.is_stable or rollout.skips_waves:
+        run.released_waves = len(run.waves)
+    is_held = (
+        is_stopping
+        or rollout.is_paused
+        or around.changed_release
+        or (rollout.job and rollout.unapproved)
+    )
+    promotes = not (is_held or rollout.is_stable) and advance(run, rollout)
+    set_state(run, rollout, around.obstacle)
+    if around.changed_release and run.state == rollout_pb2.ROLLOUT_STATE_RUNNING:
+        run.state, run.reason, run.is_stalled = (
+            rollout_pb2.ROLLOUT_STATE_PAUSED,
+            around.changed_release,
+            True,
+        )
+    if (run.state, run.revision) == (before.state, before.revision):
+        run.state_time.CopyFrom(before.state_time)
+    return promotes
+
+
+def _is_unseen(state: State, run: Run) -> bool:
+    """Returns whether a domain's slots come from a controller that cannot see it, because a domain ID clashes."""
+    tree = state.authority
+    return any(
+        tree.is_decided_by(controller, parent)
+        for parent, domain in pairwise(tree.path_of(run.domain) or ())
+        for link in lost_in(state, f"domains/{domain}")
+        if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
+        # Upstream of the link, the ID refers to the domain that won it.
+        if state.controller not in tree.controllers_above(link)[1:]
+        for controller in tree.controllers_above(link)[1:]
+    )
+
+
+def _obstacle(state: State, rollout: Rollout) -> str:
+    """Returns why nodes are waiting for an approval or for a missing release, or an empty string."""
+    run = rollout.run
+
+    def defers_nodes(domain: str) -> bool:
+        return total(record_of(state, run, domain).waves, "deferred") > 0
+
+    if rollout.history is None:
+        return why_unapproved_below(state, run) if defers_nodes(run.owner) else ""
+    if (target := rollout.history.target) and defers_nodes(run.owner):
+        descendants = state.authority.subtree_of(run.owner)[1:]
+        with_artifacts = (each for each in descendants if any(state.subjects_of(each, "artifacts")))
+        for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
+            if reason := why_missing(state, target, domain):
+                return reason
+    return why_unapproved_below(state, run)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from controller.features.rollouts.rollout import Rollout
 
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.progress import MAX_CANARIES, advance
+from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.rollout.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutRun

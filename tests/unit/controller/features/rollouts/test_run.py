@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from controller.features.rollouts.rollout import Rollout
 
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.nodes import OwnNodes
+from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.run import NextRun, Surroundings, mark_unreachable, next_run
 from controller.fleet.rollout.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutRun

@@ -1,0 +1,156 @@
+"""One view of policies and jobs, so that the engine can treat both alike."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from controller.fleet.assignment.rules import id_of
+from controller.fleet.facts import Facts, authority_in
+from controller.fleet.revisions import gates
+from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
+from controller.fleet.revisions.marks import Marks, RolloutId
+from controller.fleet.rollout import jobs
+from controller.fleet.rollout.runs import Run
+from controller.fleet.twin.change_rules import Level, levels_above
+from controller.fleet.twin.domain_rules import demanding_approval
+from federation.events.identifiers import Key
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1.rollout_pb2 import RolloutStrategy
+
+
+@dataclass(frozen=True, slots=True)
+class Rollout:
+    """The rollout of a policy or job, as the domain of `run` sees it."""
+
+    run: Run
+    strategy: RolloutStrategy
+    #: The ID of the current revision, or an empty string if none is approved.
+    revision: str = ""
+    #: The ID of the revision that nodes move to, or an empty string for none.
+    target: str = ""
+    #: Where the current revision's marks are stored.
+    id: RolloutId | None = None
+    is_staged: bool = True
+    #: Whether the target has passed all waves.
+    is_stable: bool = False
+    is_paused: bool = False
+    is_aborted: bool = False
+    stop_reason: str = ""
+    #: Why the latest change needs approval in this domain, or an empty string.
+    unapproved: str = ""
+    skips_waves: bool = False
+    #: See `RolloutRun.epoch`.
+    epoch: str = ""
+    history: PolicyHistory | None = field(default=None, compare=False)
+    job: jobs.Job | None = field(default=None, compare=False)
+
+    def is_counted_in(self, record: RolloutRun) -> bool:
+        """Returns whether a domain's record refers to the same current revision and target."""
+        return bool(record.holder) and (record.revision, record.target) == (
+            self.revision,
+            self.target,
+        )
+
+
+class Restrictions(NamedTuple):
+    """What a domain requires before its nodes change."""
+
+    levels: list[Level]
+    #: Whether the nodes' own constraints are overridden.
+    is_emergency: bool = False
+
+
+def rollout_of(facts: Facts, run: Run) -> Rollout | None:
+    """Returns the rollout of a run, or None if the job does not exist or the policy never did."""
+    if run.is_job:
+        job = jobs.job_of(facts, run.name, run.domain)
+        return _of_job(facts, run, job) if job else None
+    history = history_of(facts, run.owner, run.id, run.domain)
+    return _of_policy(facts, run, history) if history.latest else None
+
+
+def source_of(key: Key) -> Run | None:
+    """Returns the owner's run of the policy or job that a key declares or marks, or None for other keys."""
+    if job := jobs.job_of_key(key):
+        return Run(job[0], job[0], f"jobs/{job[1]}")
+    if policy := policy_of_key(key):
+        return Run(policy[0], policy[0], f"policies/{policy[1]}")
+    return None
+
+
+def record_of(facts: Facts, run: Run, domain: str) -> RolloutRun:
+    """Returns a copy of a domain's record for the run's policy or job, which is empty if none was written."""
+    return run.key_in(domain).read(facts) or RolloutRun()
+
+
+def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False) -> Restrictions:
+    """Returns the restrictions on a step to the target, or on a rollback to the stable revision."""
+    domain, history = rollout.run.domain, rollout.history
+    if job := rollout.job:
+        return Restrictions(jobs.levels_for(facts, job, domain), job.marks.emergency is not None)
+    if history is None or history.target is None or is_rollback:
+        return Restrictions(levels_above(facts, domain))
+    target = history.target
+    return Restrictions(gates.levels_for(facts, target, domain), target.emergency is not None)
+
+
+def why_unapproved_below(facts: Facts, run: Run) -> str:
+    """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
+    for domain in demanding_approval(facts, authority_in(facts).subtree_of(run.domain)[1:]):
+        if (rollout := rollout_of(facts, run._replace(domain=domain))) and rollout.unapproved:
+            return rollout.unapproved
+    return ""
+
+
+def _of_policy(facts: Facts, run: Run, history: PolicyHistory) -> Rollout:
+    current, target = history.current, history.target
+    unapproved = gates.why_unapproved(facts, history)
+    if current is None:
+        return Rollout(
+            run,
+            history.strategy,
+            is_staged=False,
+            is_stable=True,
+            unapproved=unapproved,
+            history=history,
+        )
+    return Rollout(
+        run,
+        history.strategy,
+        revision=current.id,
+        target=id_of(target),
+        id=current.rollout,
+        is_staged=history.is_staged,
+        is_stable=target is None or target.is_stable,
+        is_paused=current.is_paused,
+        is_aborted=current.is_aborted,
+        stop_reason=_stop_reason(current.marks),
+        unapproved=unapproved,
+        skips_waves=current.skips_waves,
+        epoch=f"{current.id}/{(target or current).marks.resumes}",
+        history=history,
+    )
+
+
+def _of_job(facts: Facts, run: Run, job: jobs.Job) -> Rollout:
+    return Rollout(
+        run,
+        job.spec.strategy,
+        revision=job.revision,
+        target=job.revision,
+        id=job.rollout,
+        is_stable=job.marks.stable_ms is not None,
+        is_paused=job.marks.is_paused,
+        is_aborted=job.marks.has_abort,
+        stop_reason=_stop_reason(job.marks),
+        unapproved=jobs.why_unapproved(facts, job, run.domain),
+        epoch=f"{job.revision}/{job.marks.resumes}",
+        job=job,
+    )
+
+
+def _stop_reason(marks: Marks) -> str:
+    """Returns the most relevant reason: an abort's before a pause's, and then the latest."""
+    stops = sorted(marks.stops, key=lambda stop: (stop.abort, stop.time.ToMilliseconds()))
+    return next((stop.reason for stop in reversed(stops) if stop.reason), "")

@@ -1,0 +1,139 @@
+"""Drafts the steps that the engine has chosen. Each node is checked again, because its row may be stale."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from controller.features.rollouts.nodes import Start
+from controller.features.rollouts.rollout import Rollout
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.record import write_assignment
+from controller.fleet.assignment.states import UNAVAILABLE
+from controller.fleet.assignment.stepping import Started, start_job_step, start_step
+from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
+from controller.fleet.command.messages import subject_of_command
+from controller.fleet.connectivity.schedule import visit_within_ms
+from controller.fleet.facts import Facts, timestamp
+from controller.fleet.lifecycle.transitions import takes_desired_state
+from controller.fleet.rollout.jobs import Job
+from controller.fleet.rollout.strategy import limits_of
+from controller.fleet.twin.node import find_node
+from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import command_pb2
+
+#: Policy steps per commit. No call is served while a commit is drafted.
+STEPS_PER_COMMIT: Final = 8
+
+
+def start_policy_steps(
+    proposal: Proposal, rollout: Rollout, starts: Sequence[Start], controller: str
+) -> Sequence[Start]:
+    """Drafts the first few of `starts`, and returns the rest for the next commit."""
+    domain = rollout.run.domain
+    assignments = Assignments(proposal, domain)
+    for start in starts[:STEPS_PER_COMMIT]:
+        if proposal.full or not _is_eligible(proposal, domain, start):
+            continue
+        node = assignments.of(f"nodes/{start.node}")
+        if start.needs_slot:
+            _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
+        started = start_step(
+            node,
+            rollout.run.name,
+            start.kind.revision,
+            wave=start.wave,
+            is_wave_by_id=_is_wave_by_id(rollout, start),
+            has_free_slot=start.needs_slot,
+            now_ms=proposal.wall_ms,
+        )
+        if started is not Started.NOTHING:
+            write_assignment(
+                proposal, domain, node.subject, node.record, f"controller:{controller}"
+            )
+    return starts[STEPS_PER_COMMIT:]
+
+
+def start_job_steps(
+    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[Start], controller: str
+) -> None:
+    """Drafts the steps of a job, and one command for all of their nodes."""
+    domain, now_ms, principal = rollout.run.domain, proposal.wall_ms, f"controller:{controller}"
+    command_id = command_id_of(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
+    assignments, nodes = Assignments(proposal, domain), []
+    for start in starts:
+        if proposal.full or not _is_eligible(proposal, domain, start):
+            continue
+        node = assignments.of(f"nodes/{start.node}")
+        started = start_job_step(
+            node,
+            job.name,
+            job.revision,
+            command_id,
+            wave=start.wave,
+            is_wave_by_id=_is_wave_by_id(rollout, start),
+            expire_ms=job.expire_ms,
+            now_ms=now_ms,
+        )
+        if started is not Started.NOTHING:
+            write_assignment(proposal, domain, node.subject, node.record, principal)
+        if started in (Started.TOOK_SLOT, Started.KEPT_SLOT):
+            nodes.append(start.node)
+    if not nodes:
+        return
+    links = (LINK_STATE.read(proposal, domain, f"nodes/{each}") for each in nodes)
+    ttl_ms = limits_of(rollout.strategy).timeout_ms + max(map(visit_within_ms, links))
+    command = facts_pb2.CommandFact(
+        command_id=command_id,
+        action=job.spec.action,
+        nodes=nodes,
+        target_count=len(nodes),
+        semantics=command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
+        issue_time=timestamp(now_ms),
+        expire_time=timestamp(now_ms + min(ttl_ms, MAX_TTL_S * 1000)),
+        issuing_controller=controller,
+        reason=job.name,
+    )
+    if emergency := job.marks.emergency:
+        command.override_constraints, command.override_domain = emergency.reason, emergency.domain
+    proposal.write(domain, subject_of_command(command_id), COMMAND, command, principal=principal)
+
+
+def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
+    """Pins the stable targets of other policies where that needs no slot.
+
+    Otherwise a step of `policy` could uncover an outdated value, such as a password that has been rotated.
+    """
+    skipped = {policy, *(step.source for step in node.record.steps if step.state in UNAVAILABLE)}
+    for name, history in node.assignments.staged.items():
+        target = history.target
+        if name not in skipped and target and target.is_stable and not target.is_paused:
+            start_step(
+                node,
+                name,
+                target.id,
+                wave=0,
+                is_wave_by_id=True,
+                has_free_slot=False,
+                now_ms=now_ms,
+            )
+
+
+def _is_wave_by_id(rollout: Rollout, start: Start) -> bool:
+    waves = rollout.strategy.waves
+    return start.wave >= len(waves) or not waves[start.wave].node_filter
+
+
+def _is_eligible(facts: Facts, domain: str, start: Start) -> bool:
+    """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
+    subject, kind = f"nodes/{start.node}", start.kind
+    node_at = find_node(facts, subject)
+    if node_at is None or node_at.home.domain != domain:
+        return False
+    return (
+        kind.is_rollback
+        or not kind.needs_update
+        or takes_desired_state(LIFECYCLE.read(facts, domain, subject))
+    )
