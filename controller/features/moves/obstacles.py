@@ -10,6 +10,7 @@ from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
 from controller.fleet.command.messages import delivery_key, state_at
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.rollout.runs import runs_in
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (
@@ -17,7 +18,6 @@ from federation.events.aspects import (
     COMMAND,
     LIFECYCLE,
     PLACEMENT,
-    ROLLOUT_RUN,
 )
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.moves import moves_in, reply_to
@@ -30,10 +30,11 @@ MAX_NAMED = 5
 
 _REVOKED = (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED)
 
-_ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+#: States in which a rollout still depends on the source's reports.
+_IN_WAVES = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED)
 
-#: States in which a rollout from above both parents waits for no domain. It goes on in the successor.
-_IDLE = (*_ENDED, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
+#: States in which a job has yet to reach some nodes.
+_PENDING = (*_IN_WAVES, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 
 def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
@@ -117,12 +118,18 @@ def _open_commands(state: State, domain: str, now_ms: int) -> Iterator[str]:
 
 
 def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
-    for domain in state.authority.path_of(source) or ():
-        harmless = _IDLE if state.authority.is_within(ancestor, domain) else _ENDED
-        for subject in state.subjects_of(domain, "rollouts"):
-            run = ROLLOUT_RUN.read(state, domain, subject)
-            if exists(state, domain, subject) and (run is None or run.state not in harmless):
-                yield f"{domain}/{subject.partition('/')[2]}"
+    """Yields the rollouts that are between waves, and the unfinished jobs that would not reach the successor."""
+    for run in runs_in(state, source):
+        record = run.key_in(run.owner).read(state)
+        if not run.is_job:
+            is_open = record is not None and record.state in _IN_WAVES and not record.is_stable
+        else:
+            states = _IN_WAVES if state.authority.is_within(ancestor, run.owner) else _PENDING
+            is_open = exists(state, run.owner, run.subject) and (
+                record is None or record.state in states
+            )
+        if is_open:
+            yield f"{run.owner}/{run.id}"
 
 
 def _updating(state: State, domain: str) -> Iterator[str]:

@@ -88,7 +88,7 @@ def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False
     """Returns the restrictions on a step to the target, or on a rollback to the stable revision."""
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
-        return Restrictions(jobs.levels_for(facts, job, domain), job.marks.emergency is not None)
+        return Restrictions(jobs.levels_for(facts, job, domain), job.emergency is not None)
     if history is None or history.target is None or is_rollback:
         return Restrictions(levels_above(facts, domain))
     target = history.target
@@ -151,6 +151,4 @@ def _of_job(facts: Facts, run: Run, job: jobs.Job) -> Rollout:
 
 
 def _stop_reason(marks: Marks) -> str:
-    """Returns the most relevant reason: an abort's before a pause's, and then the latest."""
-    stops = sorted(marks.stops, key=lambda stop: (stop.abort, stop.time.ToMilliseconds()))
-    return next((stop.reason for stop in reversed(stops) if stop.reason), "")
+    return next((stop.reason for stop in marks.stops if stop.reason), "")

@@ -96,7 +96,7 @@ def start_job_steps(
         issuing_controller=controller,
         reason=job.name,
     )
-    if emergency := job.marks.emergency:
+    if emergency := job.emergency:
         command.override_constraints, command.override_domain = emergency.reason, emergency.domain
     proposal.write(domain, subject_of_command(command_id), COMMAND, command, principal=principal)
 

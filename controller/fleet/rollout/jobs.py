@@ -12,6 +12,7 @@ from controller.fleet.twin.change_rules import Level, freezes_above, levels_abov
 from controller.fleet.twin.domain_rules import approval_domain_of
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
+from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import job_pb2, node_pb2
 
 DAY_MS: Final = 86_400_000
@@ -37,6 +38,11 @@ class Job(NamedTuple):
     def expire_ms(self) -> int:
         """The deadline, in milliseconds since the epoch."""
         return self.create_ms + min(self.spec.ttl.ToMilliseconds() or DEFAULT_TTL_MS, MAX_TTL_MS)
+
+    @property
+    def emergency(self) -> EmergencyOverride | None:
+        """The emergency override, unless it was declared after the job's approval."""
+        return self.marks.approved_emergency if self.marks.approval else self.marks.emergency
 
     @property
     def revision(self) -> str:
@@ -67,7 +73,7 @@ def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
 
 def levels_for(facts: Facts, job: Job, domain: str) -> list[Level]:
     """Returns the constraints, freezes and missing approval that hold back a job in a domain."""
-    emergency = job.marks.emergency
+    emergency = job.emergency
     levels = (
         freezes_above(facts, domain, emergency.domain) if emergency else levels_above(facts, domain)
     )
