@@ -6,6 +6,7 @@ from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.content import ContentAhead
+from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.pending import pending_rollouts
@@ -18,7 +19,9 @@ from souverix.v1 import job_pb2, rollout_pb2
 def install(host: Host) -> None:
     """Serves rollouts and jobs, and runs their engine on the leader."""
     replica = host.replica
-    host.serve(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
+    host.serve(
+        rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
+    )
     host.serve(job_pb2, JobMethods(replica))
     host.run_on_leader(RolloutReconciler(replica))
     host.run_on_leader(ContentAhead(replica, host.node_links.link_manager, host.payloads))
