@@ -257,7 +257,7 @@ class RolloutNodes:
     ) -> Mask:
         snapshot, rows = selection.snapshot, selection.rows[group]
         levels, is_emergency = restrictions_of(self._facts, self.rollout, is_rollback=is_rollback)
-        can_update = is_reachable(snapshot, rows) & ~snapshot.column("is_in_transit", rows)
+        can_update = is_reachable(snapshot, rows)
         can_update &= is_permitted(
             snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
         )
