@@ -21,7 +21,7 @@ from controller.fleet.assignment.report import Report, report_of
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import Revision, histories_along, revision_of
+from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import why_impossible
 from controller.fleet.supply.installed import Match, compare_content, installed_in
@@ -77,10 +77,10 @@ class Assignments:
         """
         if self.revision(policy, revision_id) is not None:
             return False
-        history, generation = self.histories.get(policy), revision_id.partition("-")[0]
+        history = self.histories.get(policy)
         if history is None or history.latest is None:
             return owner_of(policy) in path_to(self.facts, self.domain)
-        return generation.isdecimal() and history.latest.generation < float(generation)
+        return history.latest.generation < generation_of(revision_id)
 
     def merge(self, node: NodeDeclaration, pins: Mapping[str, str]) -> EffectiveState:
         """Merges a node's override with the revisions in `pins`, and with the current revision of other policies.

@@ -224,14 +224,12 @@ class _Follower:
             return None
         if not report.has(step.components):
             expected = self._node.expected(self._node.rendered, _names(step))
-            if not self._has_effect(step):
-                return Observation.OVERRIDDEN
-            if not report.has(expected):
-                # If another source has changed the spec, the node may just be waiting for that change.
-                is_same_spec = _specs_of(expected) == _specs_of(step.components)
-                return Observation.TARGET_LOST if is_same_spec else None
-            # The node runs a later change from another source, so a new failure is not this step's.
-            return None if evidence.has_failed(step, report) else Observation.RECOVERED
+            if _specs_of(expected) == _specs_of(step.components):
+                return Observation.TARGET_LOST
+            # Another source has changed the spec since, so a new failure is not this step's.
+            if evidence.has_failed(step, report):
+                return None
+            return Observation.RECOVERED if self._has_effect(step) else Observation.OVERRIDDEN
         if evidence.has_failed(step, report):
             return Observation.UNHEALTHY
         return Observation.TARGET_LOST if self._has_other_content(step) else Observation.RECOVERED

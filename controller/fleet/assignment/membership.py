@@ -15,6 +15,7 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, drop_steps, owner_of, write_assignment
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.facts import Facts, exists
+from controller.fleet.revisions.history import histories_along
 from controller.fleet.twin.domain_rules import path_to
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
@@ -26,10 +27,11 @@ def reassigning(
     proposal: Proposal, domain: str, subject: str, principal: str, unconfirmed: bool = False
 ) -> Iterator[None]:
     """Wraps the drafts that create a node or change its tags or named policy, and drafts the resulting pins."""
-    assignments = Assignments(proposal, domain)
-    if not assignments.staged:
+    # Committed histories are cached, and a policy that becomes staged in this commit has nothing to pin yet.
+    if not any(each.is_staged for each in histories_along(proposal.state, domain)):
         yield
         return
+    assignments = Assignments(proposal, domain)
     old, is_new = assignments.of(subject), not exists(proposal, domain, subject)
     selection = {policy: _selection(old, policy) for policy in assignments.staged}
     yield
