@@ -71,10 +71,6 @@ class ResourceMethods(Part, Generic[M]):
     def keep(self, request: Any, old: Any, new: Any) -> None:
         """Puts back into a changed spec what an update must not remove unasked."""
 
-    def with_defaults(self, new: Any, old: Any) -> Any:
-        """Returns the spec to store in place of `old`, which is empty for a creation. It must change neither."""
-        return new
-
     def complete(self, resource: M, facts: Facts, subject: str) -> None:
         """Fills the fields of a resource that are computed."""
 
@@ -115,8 +111,7 @@ class ResourceMethods(Part, Generic[M]):
                 raise AlreadyExists(f"{name} exists; change it, or choose another id", subject=name)
             now = timestamp(context.proposal.wall_ms)
             context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-            spec = self.with_defaults(request.spec, type(request.spec)())
-            context.write(domain, subject, self.kind.aspect, spec)
+            context.write(domain, subject, self.kind.aspect, request.spec)
 
         return await self.write(request, caller, domain, subject, decide)
 
@@ -130,7 +125,7 @@ class ResourceMethods(Part, Generic[M]):
             new = apply_update_mask(mask, old, changed.spec)
             self.keep(request, old, new)
             self._validate(new)
-            return self.with_defaults(new, old)
+            return new
 
         return await self.replace(request, caller, changed, apply)
 

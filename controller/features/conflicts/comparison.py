@@ -18,7 +18,6 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.fleet.audit.changes import changes_between, cut
 from controller.fleet.facts import Facts, exists, home_of
-from controller.fleet.layers.modes import with_mode
 from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
     accept_desired_state,
@@ -225,8 +224,6 @@ def _validated(aspect: Aspect, document: Document, base: Any, sides: Sequence[Wr
     ):
         raise _Obstacle(f"only the labels of {aspect} values can be merged")
     value = ParseDict(document, aspect.message())
-    if aspect in (POLICY, DESIRED_STATE):
-        value = with_mode(value, base)
     try:
         check_size(value, "spec")
         check_labels(document.get("labels", {}), "spec")

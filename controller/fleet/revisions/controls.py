@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride
-
 from controller.fleet.facts import Facts
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import domain_views, draft_revision, draft_spec, snapshot_of
@@ -14,6 +12,7 @@ from controller.fleet.revisions.gates import changed_release
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import Draft, RolloutId, Writer
 from federation.errors import NotFound, WrongState
+from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import rollout_pb2
 
 
@@ -120,7 +119,10 @@ class _Action:
                 f"revision {revision.id} was aborted and cannot be resumed; fix the policy, or run "
                 f"{self._command('retry')} or {self._command('undo')}"
             )
-        return self._mark(revision, marks.resumed(self.facts, revision.rollout))
+        is_stable = revision.stable_ms is not None
+        return self._mark(
+            revision, marks.resumed(self.facts, revision.rollout, is_stable=is_stable)
+        )
 
     def retry(self) -> str:
         """Repeats the latest revision as a new one."""

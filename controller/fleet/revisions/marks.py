@@ -134,12 +134,18 @@ def adopted(facts: Facts, rollout: RolloutId, domain: str) -> Draft | None:
     return _with_stops(facts, rollout, domain, _stops_below(facts, rollout, domain))
 
 
-def resumed(facts: Facts, rollout: RolloutId, *, retry: bool = False) -> Draft:
-    """Lifts every stop that is known here. With `retry`, a job also runs again on the nodes where it failed."""
+def resumed(
+    facts: Facts, rollout: RolloutId, *, is_stable: bool = False, retry: bool = False
+) -> Draft:
+    """Lifts every pause that is known here, including the aborts of a revision that `is_stable`.
+
+    With `retry`, a job also runs again on the nodes where it failed.
+    """
     key, marks = _owner_marks(facts, rollout)
     _add_stops(marks, _stops_below(facts, rollout, rollout.owner))
-    marks.resumed_stops.extend(each.id for each in marks.stops)
-    marks.ClearField("stops")
+    for stop in [each for each in marks.stops if is_stable or not each.abort]:
+        marks.resumed_stops.append(stop.id)
+        marks.stops.remove(stop)
     marks.resumes += 1
     marks.retries += retry
     return key, marks

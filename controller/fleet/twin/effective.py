@@ -240,12 +240,6 @@ def effective_state(
     return node.merge(policies, supply_policy or AdmissionPolicy(facts, 0))
 
 
-def declared_state(facts: Facts, domain: str, subject: str) -> node_pb2.DesiredState:
-    """Returns the desired state that a node would have if all its versions were admitted."""
-    node = node_declaration(facts, domain, subject)
-    return node.merge(node.select(policies_along(facts, domain)), None).desired
-
-
 def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
     """Merges the policies on a domain's path that apply to all nodes, regardless of their tags."""
     return effective_state_by([policy for policy in along if not policy.spec.tags])

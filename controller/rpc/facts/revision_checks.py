@@ -38,7 +38,7 @@ def record_revision(change: FactChange[policy_pb2.PolicySpec]) -> None:
 
 
 def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
-    """Records when a domain starts to require approval: after every revision that is stable, whatever the clocks say."""
+    """Records when a domain starts to require approval: after every stable revision, whatever the clocks say."""
     was_required = change.old is not None and change.old.requires_approval
     if was_required or change.new is None or not change.new.requires_approval:
         return

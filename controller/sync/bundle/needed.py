@@ -58,7 +58,7 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
     """Returns the contents of the versions that are desired in a domain and below.
 
     These are the desired, assigned and previous versions of the known nodes, and the versions that policies may bring
-    to any node. A disconnected zone may have nodes that are not known here yet; if none is known, it gets all platforms.
+    to any node. A disconnected zone may have nodes that are not known here; if none is known, it gets all platforms.
     """
     if next(iter(state.subjects_everywhere("artifacts")), None) is None:
         return []

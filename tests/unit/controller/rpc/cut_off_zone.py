@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from controller.auth.roles import Role
-from federation.events.aspects import EXISTENCE, ROLE_BINDING
+from controller.fleet.revisions.edits import write_policy
+from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
@@ -30,6 +31,19 @@ def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
     return access_pb2.RoleBindingSpec(role=role.value, members=members)  # type: ignore[arg-type]
 
 
+async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = False) -> None:
+    """Writes a fact without any checks. A policy also gets its revision."""
+    if key.aspect != POLICY:
+        await at.write(key, body, unconfirmed=unconfirmed)
+        return
+    policy = key.subject.partition("/")[2]
+    await at.replica.journal().submit(
+        lambda p: write_policy(
+            p, key.domain, policy, body, principal="user:test", unconfirmed=unconfirmed
+        )
+    )
+
+
 class CutOffZone:
     """The zone's controller `here`, and the root's controller `top`."""
 
@@ -39,14 +53,14 @@ class CutOffZone:
     async def declare(self, key: Key, body: Any) -> None:
         """Creates a resource at the root, and lets the zone know."""
         await self.top.write(Key(*key[:2], EXISTENCE), EXISTS)
-        await self.top.write(key, body)
+        await _write(self.top, key, body)
         await self.here.receive_from(self.top)
 
     async def lose(self, key: Key, loser: Any, winner: Any) -> Any:
         """Makes a conflict. Returns the request that restores its loser."""
         await self.top.receive_from(self.here)
-        await self.top.write(key, loser, unconfirmed=True)
-        await self.here.write(key, winner)
+        await _write(self.top, key, loser, unconfirmed=True)
+        await _write(self.here, key, winner)
         await self.here.receive_from(self.top)
         conflicts = self.here.state.conflicts
         conflict_id = conflicts.open_keys[key]

@@ -9,18 +9,22 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import AccessSection
-from controller.fleet.twin.effective import effective_state
-from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.revisions.edits import write_policy
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE, POLICY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
     access_pb2,
     connectivity_pb2,
     domain_pb2,
+    job_pb2,
     node_pb2,
     options_pb2,
+    policy_pb2,
     rollout_pb2,
 )
+from tests.components import app, app_of, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import DEADLINE_S
@@ -32,8 +36,9 @@ def _as(user: str) -> Any:
 
 #: ADMIN may do everything. ALICE and BOB are admins of "zone" and "other". OLGA is an operator of "region".
 ADMIN, ALICE, BOB, OLGA = map(_as, ("admin", "alice", "bob", "olga"))
-NAME = "domains/zone/rollouts/r1"
-V2 = node_pb2.DesiredState(target_version="2.0")
+NAME = "domains/zone/policies/r1"
+JOB = "domains/zone/jobs/j1"
+V2 = node_pb2.DesiredState(components=app("2.0"))
 
 
 @contextlib.asynccontextmanager
@@ -70,7 +75,11 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
     await served.stub.CreateNode(request, **ADMIN)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await write(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
-    await write(served, Key(domain, f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState())
+    await write(
+        served,
+        Key(domain, f"nodes/{node}", ACTUAL_STATE),
+        node_pb2.ActualState(components=running_app("0.1")),
+    )
     await served.replica.nodes.caught_up()
 
 
@@ -78,7 +87,12 @@ async def write(served: Controller, key: Key, body: Any, principal: str = "user:
     """Writes a fact past all rules, as it comes from another controller."""
 
     def draft(proposal: Proposal) -> None:
-        proposal.write(*key, body, principal=principal)
+        if key.aspect == POLICY:
+            write_policy(
+                proposal, key.domain, key.subject.partition("/")[2], body, principal=principal
+            )
+        else:
+            proposal.write(*key, body, principal=principal)
 
     await served.replica.journal().submit(draft)
 
@@ -88,29 +102,43 @@ async def move(served: Controller, node: str, domain: str, by: Any = ALICE) -> N
 
 
 async def start(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
-    _, domain, _, rollout_id = name.split("/")
-    request = rollout_pb2.CreateRolloutRequest(
-        domain=domain, rollout_id=rollout_id, spec=rollout_pb2.RolloutSpec(**spec)
+    """Creates a policy, by default a staged one for version 2.0."""
+    _, domain, _, policy_id = name.split("/")
+    spec = {"components": app("2.0"), "strategy": {}} | spec
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy_id, spec=spec)
+    await served.stub.CreatePolicy(request, **by)
+
+
+async def start_job(served: Controller, by: Any = ALICE, **spec: Any) -> None:
+    await served.stub.CreateJob(
+        job_pb2.CreateJobRequest(domain="zone", job_id="j1", spec=spec), **by
     )
-    await served.stub.CreateRollout(request, **by)
 
 
-async def edit(served: Controller, by: Any = ALICE, **spec: Any) -> None:
-    changed = rollout_pb2.Rollout(name=NAME, spec=rollout_pb2.RolloutSpec(**spec))
-    request = rollout_pb2.UpdateRolloutRequest(rollout=changed)
-    request.update_mask.paths.extend(f"spec.{name}" for name in spec)
-    await served.stub.UpdateRollout(request, **by)
+async def edit(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
+    request = policy_pb2.UpdatePolicyRequest(policy={"name": name, "spec": spec})
+    request.update_mask.paths.extend(f"spec.{field}" for field in spec)
+    await served.stub.UpdatePolicy(request, **by)
 
 
-async def control(
-    served: Controller, action: Any, by: Any, name: str = NAME, etag: str = ""
-) -> None:
-    request = rollout_pb2.ControlRolloutRequest(name=name, action=action, etag=etag)
-    await served.stub.ControlRollout(request, **by)
+async def control(served: Controller, action: Any, by: Any, name: str = NAME, **fields: Any) -> str:
+    """Controls a rollout, and returns the affected revision."""
+    request = rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields)
+    return str((await served.stub.ControlRollout(request, **by)).revision)
 
 
-async def approve(served: Controller, by: Any = BOB, name: str = NAME, etag: str = "") -> None:
-    await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, etag)
+async def approve(served: Controller, by: Any = BOB, name: str = NAME, **fields: Any) -> None:
+    await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, **fields)
+
+
+async def override(served: Controller, by: Any, reason: str) -> None:
+    await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, reason=reason)
+
+
+async def get_policy(served: Controller, name: str = NAME) -> policy_pb2.Policy:
+    reply = await served.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=name), **ADMIN)
+    found: policy_pb2.Policy = reply.policy
+    return found
 
 
 async def shown(served: Controller, name: str = NAME) -> rollout_pb2.Rollout:
@@ -128,5 +156,6 @@ async def until_shown(served: Controller, holds: Any, name: str = NAME) -> rollo
 
 
 def version_of(served: Controller, node: str, domain: str = "zone") -> str:
-    """Returns the version in a node's effective desired state."""
-    return effective_state(served.replica.state, domain, f"nodes/{node}").desired.target_version
+    """Returns the version that is assigned to a node."""
+    assigned = Assignments(served.replica.state, domain).of(f"nodes/{node}")
+    return app_of(assigned.effective.desired).target_version
