@@ -75,11 +75,13 @@ def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> 
         listing = ("get", "nodes", "--subtree", "--filter", "phase = ACTIVE", "-o", "json")
         wait_until(lambda: len(top(*listing).json.get("nodes", [])) == len(NODES), "all nodes")
 
-        waves = ("--filter", "id != corrected", "--wave", "canary: id = canary")
-        target = ("--version", "app=1", "--soak-time", "100ms")
-        top("create", "rollout", f"{TOP}/one", *target, *waves)
+        for node in ("canary", "selected"):
+            top("set", "node", node, "--tag", "staged")
+        waves = ("--node-tag", "staged", "--wave", "canary: id = canary")
+        target = ("--version", "gateway=1", "--soak-time", "100ms")
+        top("create", "policy", f"{TOP}/one", *target, *waves)
         wait_until(lambda: any(tmp_path.glob(f"**/cached/{one}")), "the content at the zone")
-        zone("set", "desired-state", "corrected", "--version", "app=2")
+        zone("set", "desired-state", "corrected", "--version", "gateway=2")
         wait_until(lambda: holders(two) == {"corrected"}, "the content of the desired state")
         assert holders(one) <= {"canary"}
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.archives import tar_of
 from tests.forked_programs import CONSTANTS
-from tests.process.updated_nodes import TOP, Node, Site, new_site
+from tests.process.updated_nodes import TOP, Node, Rollout, Site, new_site
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import wait_until
 
@@ -28,7 +28,6 @@ files."web.conf".template = "web.j2"
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
-    monkeypatch.setitem(CONSTANTS, "controller.features.rollouts.reconciler.POLL_INTERVAL_S", 0.2)
     with LocalFederation(tmp_path, [TOP]) as federation:
         federation.start_all()
         with new_site(federation, "site") as site:
@@ -82,16 +81,16 @@ def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_p
     wait_until(lambda: written.read_text() == "oslo:80\n", "the corrected file")
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
 
-    site.roll_out("port", "--config", "web:port=82", "--priority", "1").reaches(
-        "COMPLETED", succeeded=1
-    )
+    ctl("set", "policy", "site/web", "--config", "web:port=82", "--soak-time", "200ms")
+    Rollout(ctl, "site/web").reaches("COMPLETED", succeeded=1)
     assert written.read_text() == "oslo:82\n"
-    preview({"port": 80, "unused": 1}, 0)
+    preview({"port": 82, "unused": 1}, 0)
+    assert "-oslo:82\n+oslo:83\n" in preview({"port": 83}, 9)
 
     for command, files, cause in (
         ("create policy site/bad", {"a": "{% if %}"}, "a, line 1"),
         ("set desired-state one", {"../a": ""}, "relative path"),
-        ("create rollout site/bad", ["a"], "must be an object"),
+        ("set policy site/web", ["a"], "must be an object"),
         ("command apply-config one", {"a": "{{ values.b }}"}, "values.b is missing"),
     ):
         declared.write_text(json.dumps({"souverix/files": files}))
