@@ -177,7 +177,7 @@ class Resource:
         impact = self.node_impact
         # The path "spec" has no field after it, and replaces all of them.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            self._confirm(session, request, changed.name, versions, option_values)
+            self.confirm_write(session, request, changed.name, versions, option_values)
         return send(session, request, option_values)
 
     def changed_nodes(self, before: Any, after: Any) -> Subtree | None:
@@ -200,7 +200,7 @@ class Resource:
         """Returns --yes if a method, such as "Update", can change many nodes."""
         return [yes_option] if self.node_impact and method in self.node_impact.methods else []
 
-    def _confirm(
+    def confirm_write(
         self,
         session: Session,
         request: Any,
@@ -298,7 +298,7 @@ class Resource:
             resource = self.draft(session, given)
             request = self.creation(resource)
             if self.confirmation_options("Create"):
-                self._confirm(session, request, resource.name, lambda: (None, resource), given)
+                self.confirm_write(session, request, resource.name, lambda: (None, resource), given)
             reply = send(session, request, given)
             self.present_write(session, reply, resource.name, "created", given)
 
@@ -432,7 +432,7 @@ class Resource:
         def run(session: Session, name: str, **given: Any) -> None:
             request = self.request(method, name=name)
             if self.confirmation_options(method):
-                self._confirm(
+                self.confirm_write(
                     session, request, name, lambda: (self.fetch(session, name)[1], None), given
                 )
             reply = send(session, request, given)

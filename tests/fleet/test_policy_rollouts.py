@@ -111,6 +111,7 @@ def test_diff_plans_the_revert_of_a_manual_change(
         "      wave 1 (canary): 1 node",
         "      wave 2: 1 node",
     ]
+    assert "plan: updates 2 nodes" in repository.ctl("rollout undo global/sip --dry-run").out
     assert "the files of voice own this policy" in repository.ctl("rollout undo global/sip").err
     repository.await_completion()
     assert expiries(nodes) == [600, 600]
@@ -168,6 +169,8 @@ def test_apply_does_not_restart_an_aborted_rollout(
 
     assert "policy global/sip: degraded" in repository.apply().out
     assert "(degraded)" in repository.ctl("get policies").out
+    repository.commit({"expires": 300}, displayName="SIP")
+    assert "remains aborted" in repository.apply().out
     assert len(repository.revisions()) == 2
 
     repository.ctl("rollout retry global/sip")

@@ -13,14 +13,13 @@ from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
 from controller.features.policies.effects import Effects, groups_in
-from controller.features.policies.plan import filter_warnings, plan_rollout
+from controller.features.policies.plan import filter_warnings, plan_rollout, revision_obstacles
 from controller.features.policies.preview import preview
 from controller.features.policies.revisions import add_revisions, revision_message
 from controller.features.policies.vulnerabilities import compared, limits_below, refusals
 from controller.features.rollouts.waves import check_strategy
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
-from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.history import history_of, policy_of_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
@@ -154,8 +153,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.obstacles.extend(obstacles)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         reply.obstacles.extend(
-            f"domain {each} requires another user's approval"
-            for each in approval_domains(state, domain)
+            revision_obstacles(state, history, written.spec if written else None)
         )
         if (review := self._replica.release_review) is not None:
             if refused := await refusals(review, AdmissionPolicy(state, 0), domain, stored, spec):

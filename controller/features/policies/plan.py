@@ -9,6 +9,9 @@ import numpy as np
 from controller.features.policies.risks import listed
 from controller.features.rollouts.verdict import name_of, why_not_next
 from controller.features.rollouts.waves import Rows, Waves, can_start
+from controller.fleet.revisions.approvals import approval_domains
+from controller.fleet.revisions.edits import is_same_revision
+from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.rollout.strategy import budget_of, limits_of
 from controller.fleet.twin.change_rules import levels_above
 from controller.readmodel.filter import reads_inventory
@@ -16,6 +19,7 @@ from controller.readmodel.snapshot import Snapshot
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import State
 from souverix.v1.plan_pb2 import RolloutPlan
+from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
 
 
@@ -67,6 +71,23 @@ def plan_rollout(
                 obstacles.append(f"{name_of(wave, index)} would stop with {missing}")
     plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, obstacles
+
+
+def revision_obstacles(
+    state: State, history: PolicyHistory, spec: PolicySpec | None
+) -> Iterator[str]:
+    """Yields what a user would still have to do after an edit, or after a deletion if `spec` is None."""
+    last, latest = history.last_spec, history.latest
+    if spec and history.spec and is_same_revision(spec, last):
+        if latest and latest.is_paused:
+            status = "aborted" if latest.is_aborted else "paused"
+            yield f"the edit creates no revision, and revision {latest.id} remains {status}"
+        if spec.strategy == last.strategy:
+            return
+    if last.strategy.needs_approval or (spec and spec.strategy.needs_approval):
+        yield "the strategy requires another user's approval"
+    for domain in approval_domains(state, history.owner):
+        yield f"domain {domain} requires another user's approval"
 
 
 def filter_warnings(state: State, owner: str, strategy: RolloutStrategy) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.facts import Facts
+from controller.fleet.revisions.controls import undo_target
 from controller.fleet.revisions.edits import domain_views
 from controller.fleet.revisions.gates import why_changed, why_unapproved
 from controller.fleet.revisions.history import PolicyHistory, Revision
@@ -36,6 +37,7 @@ def revision_message(
         reason=reason,
         approver=marks.approval.approver if marks.approval else "",
         release_digests=record.release_digests,
+        is_undo_target=revision is undo_target(history),
         emergency_reason=marks.emergency.reason if marks.emergency else "",
     )
 

@@ -46,6 +46,17 @@ def control(
     }[request.action]()
 
 
+def undo_target(history: PolicyHistory) -> Revision | None:
+    """Returns the revision that an undo restores by default: the newest usable one with different content."""
+    return _first(
+        each
+        for each in history.revisions
+        if each.is_approved
+        and not (each.is_aborted or each.is_loser)
+        and _differ(each, history.revisions[0])
+    )
+
+
 def stopped_by_user(
     facts: Facts,
     rollout: RolloutId,
@@ -141,16 +152,12 @@ class _Action:
 
     def undo(self) -> str:
         """Restores the snapshot of an earlier revision as a new one. The policy keeps its present strategy."""
-        earlier = self._named() or _first(
-            each
-            for each in self.history.revisions
-            if each.is_approved and not (each.is_aborted or each.is_loser) and self._differs(each)
-        )
+        earlier = self._named() or undo_target(self.history)
         if earlier is None:
             raise self._rejected(
                 "there is no earlier revision to roll back to; edit or delete the policy"
             )
-        if not (self._differs(earlier) or self.request.skip_waves):
+        if not (_differ(earlier, self.latest) or self.request.skip_waves):
             raise self._rejected(f"the policy already has the content of revision {earlier.id}")
         spec = None if earlier.is_deletion else with_snapshot(self.history.last_spec, earlier.spec)
         revision = draft_revision(
@@ -165,12 +172,6 @@ class _Action:
         )
         draft_spec(self.facts, self.write, self.history, spec, self.now_ms)
         return revision
-
-    def _differs(self, revision: Revision) -> bool:
-        one, other = (
-            (each.is_deletion, snapshot_of(each.spec)) for each in (revision, self.latest)
-        )
-        return one != other
 
     def _named(self) -> Revision | None:
         """Returns the revision that the request names, or None if it names none. Raises `NotFound`."""
@@ -210,6 +211,10 @@ class _Action:
 
     def _rejected(self, problem: str) -> WrongState:
         return WrongState(f"{self.history.name}: {problem}", subject=self.history.name)
+
+
+def _differ(one: Revision, other: Revision) -> bool:
+    return (one.is_deletion, snapshot_of(one.spec)) != (other.is_deletion, snapshot_of(other.spec))
 
 
 def _first(revisions: Iterable[Revision]) -> Revision | None:

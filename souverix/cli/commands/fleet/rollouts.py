@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
 import click
+from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
 from souverix.cli.commands.fleet.policies import POLICIES, ownership_warning
 from souverix.cli.commands.fleet.rollout_views import show_details, show_rollout, updated_share
-from souverix.cli.confirmation import Subtree, confirm, dry_run, yes_option
+from souverix.cli.confirmation import yes_option
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
@@ -144,13 +146,8 @@ def history(session: Session, name: str, revision: str | None) -> None:
     if not revision:
         present_rows(session, reply, REVISION_COLUMNS, reply.revisions, "no revisions")
         return
-    by_id = {each.id: each for each in reply.revisions}
-    if revision not in by_id:
-        raise BadInput(
-            f"policy {options.short_name(name)} has no revision {revision}",
-            "list its revisions by leaving out --revision",
-        )
-    present_details(session, by_id[revision], by_id[revision])
+    found = _find(name, reply.revisions, revision)
+    present_details(session, found, found)
 
 
 def _add_action(
@@ -234,14 +231,47 @@ def undo(session: Session, name: str, **given: Any) -> None:
     """
     request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
     fill(request, given)
-    planned = dry_run(session, request).rollout
-    confirm(session, Subtree(planned.domain).count(session), given)
+    revisions = session.connection.fetch_all(
+        policy_pb2.ListPolicyRevisionsRequest(name=name)
+    ).revisions
+    restored = _find(name, revisions, request.revision)
+    before = policy_pb2.Policy(name=name, spec=revisions[0].spec)
+    with suppress(Refused):  # The policy may be deleted.
+        _, before = POLICIES.fetch(session, name)
+    after = None if restored.deleted else _with_content(before, restored.spec, request.skip_waves)
+    POLICIES.confirm_write(session, request, name, lambda: (before, after), given)
     reply = session.connection.call(request)
     present_write(
         session,
         reply,
         f"policy {options.short_name(name)} rolled back as revision {reply.revision}",
     )
-    with suppress(Refused):  # The undo may have deleted the policy.
-        if warning := ownership_warning(POLICIES.fetch(session, name)[1]):
-            session.output.warn(warning)
+    if warning := ownership_warning(before):
+        session.output.warn(warning)
+
+
+def _find(
+    name: str, revisions: Iterable[policy_pb2.PolicyRevision], id: str
+) -> policy_pb2.PolicyRevision:
+    """Returns the revision with an ID, or the default target of an undo if `id` is empty. Raises BadInput."""
+    for revision in revisions:
+        if revision.id == id or (not id and revision.is_undo_target):
+            return revision
+    policy = options.short_name(name)
+    raise BadInput(
+        f"policy {policy} has no revision {id or 'to roll back to'}",
+        f"list its revisions: souverixctl rollout history {policy}",
+    )
+
+
+def _with_content(
+    policy: policy_pb2.Policy, content: policy_pb2.PolicySpec, skips_waves: bool
+) -> policy_pb2.Policy:
+    """Returns what to plan for an undo: a revision's content with the policy's present strategy and constraints."""
+    planned = policy_pb2.Policy(name=policy.name, spec=content)
+    FieldMask(paths=["strategy", "constraints"]).MergeMessage(
+        policy.spec, planned.spec, replace_message_field=True
+    )
+    if skips_waves and planned.spec.strategy.waves:
+        planned.spec.strategy.ClearField("waves")
+    return planned
