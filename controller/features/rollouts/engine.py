@@ -28,7 +28,6 @@ from controller.features.rollouts.run import (
     NextRun,
     Surroundings,
     holder_of,
-    is_finished,
     next_run,
     surroundings_of,
 )
@@ -187,7 +186,7 @@ class Engine:
         update = next_run(
             before, holder, replace(rollout, is_paused=True) if adopts else rollout, around, own
         )
-        if not is_finished(update.record):
+        if not update.is_finished:
             self._active.setdefault(run.domain, {})[run] = _Active(
                 nodes, _wakes_on(rollout, selection)
             )

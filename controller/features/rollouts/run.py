@@ -88,6 +88,8 @@ class NextRun(NamedTuple):
     is_covered: bool = False
     promotes: bool = False
     stop: Stop | None = None
+    #: Whether the whole rollout has nothing left to do.
+    is_finished: bool = False
 
 
 def holder_of(before: RolloutRun, state: State, domain: str, origin: Origin) -> str:
@@ -158,17 +160,19 @@ def next_run(
         stop or around.is_unseen or (around.lead is not None and around.lead.uncovered)
     )
     slots = _settle(before, run, rollout, around, own if may_spend else own._replace(demand=0))
-    if rollout.is_counted_in(before) and is_finished(before) and is_finished(run):
+    lead = around.lead if rollout.is_staged else None
+    is_finished = _is_at_rest(run) and (lead is None or _is_at_rest(lead))
+    if is_finished and rollout.is_counted_in(before) and _is_at_rest(before):
         # A finished rollout is history. Nodes that join or leave later cause no events.
         del run.waves[:]
         run.waves.extend(before.waves)
     promotes = rollout.run.is_owner and _lead(
         before, run, rollout, around, is_stopping=stop is not None
     )
-    return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop)
+    return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop, is_finished)
 
 
-def is_finished(run: RolloutRun) -> bool:
+def _is_at_rest(run: RolloutRun) -> bool:
     """Returns whether a subtree has nothing left to do or to watch."""
     return is_complete(run) and not (has_slots(run) or total(run.waves, "failed", "blocked"))
 

@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from controller.fleet.assignment.states import State
 
+from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
@@ -18,6 +18,7 @@ from souverix.v1 import (
     node_pb2,
     rollout_pb2,
 )
+from tests.components import running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -92,7 +93,9 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
     # A window of one minute is too short for any update.
     short = node_pb2.Constraints(maintenance_window="00:00-00:01")
     charged = node_pb2.Constraints(min_battery_pct=50)
-    weak = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=OK, battery_pct=20))
+    weak = node_pb2.ActualState(
+        components=running_app("1.0"), runtime=node_pb2.RuntimeState(health=OK, battery_pct=20)
+    )
 
     def declare(proposal: Proposal) -> None:
         for node, constraints in (("closed", short), ("low", charged)):
