@@ -202,14 +202,19 @@ def test_the_inventory_at_the_top_is_of_this_host(fleet: Fleet) -> None:
 def test_an_applied_configuration_is_kept_by_the_node_and_reported(fleet: Fleet) -> None:
     document = struct_pb2.Struct()
     document.update({"log": {"level": "debug"}})
-    action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=document))
+    action = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(
+            components={"app": command_pb2.ApplyComponent(document=document)}
+        )
+    )
     delivery = fleet.wait_for(fleet.issue(action=action), State.DELIVERY_STATE_SUCCEEDED)
     kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "app.json"
     assert json.loads(kept.read_text()) == {"log": {"level": "debug"}}
 
     def is_reported() -> bool:
         twin = fleet.node()
-        return twin is not None and str(delivery.output["config_hash"]) in str(twin.actual_state)
+        config_hash = MessageToDict(delivery.output)["components"]["app"]["config_hash"]
+        return twin is not None and config_hash in str(twin.actual_state)
 
     wait_until(is_reported, "the configuration's hash at the top")
 

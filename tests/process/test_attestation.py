@@ -25,7 +25,6 @@ def test_an_update_changes_what_it_states_and_nothing_beside_it(tmp_path: Path) 
     beside.write_text("mode = strict\n")
     settings = tmp_path / "node.toml"
     settings.write_text(f"""\
-component_type = "gateway"
 measured_files = ["{program}", "{beside}"]
 [components.gateway]
 updater = "template"
@@ -52,7 +51,15 @@ healthy_s = 0.5
             "--component-version", "2.0", "--payload", str(new), "--expect-file", f"{program}={new}",
         )  # fmt: skip
         zone("set", "domain", ZONE, "--drift-correction", "correct")
-        zone("create", "policy", f"{ZONE}/base", "--version", "app=2.0", "--config", "app:port=1")
+        zone(
+            "create",
+            "policy",
+            f"{ZONE}/base",
+            "--version",
+            "gateway=2.0",
+            "--config",
+            "gateway:port=1",
+        )
         wait_until(lambda: version() == "2.0", "the node is updated")
         wait_until(
             lambda: "SUCCEEDED" in zone("describe", "node", NODE).out,

@@ -58,10 +58,12 @@ class Site:
         return out
 
     def lie(self, version: str, payload: str, digest: str = "", *signatures: bytes) -> None:
-        desired = action_pb2.ResolvedConfig(target_version=version, payload_digest=payload)
+        desired = action_pb2.ResolvedConfig()
+        app = desired.components["app"]
+        app.target_version, app.payload_digest = version, payload
         if digest:
-            desired.release.digest, desired.release.content.digest = digest, payload
-            desired.release.signatures.extend(signatures)
+            app.release.digest, app.release.content.digest = digest, payload
+            app.release.signatures.extend(signatures)
         self.send(desired, version)
 
     def send(self, desired: action_pb2.ResolvedConfig, name: str) -> None:
@@ -253,7 +255,7 @@ def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(si
     ]
     for number, (values, cause) in enumerate(lies):
         desired = action_pb2.ResolvedConfig()
-        desired.document.update({"name": "a"} | values)
+        desired.components["app"].document.update({"name": "a"} | values)
         site.send(desired, str(number))
         await_shown(cause)
 

@@ -17,7 +17,7 @@ from tools.lab.waiting import wait_until
 def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(
     tmp_path: Path,
 ) -> None:
-    settings = 'component_type = "app"\n'
+    settings = ""
     for name in ("app", "dock"):
         (tmp_path / name).mkdir()
         settings += f'[components.{name}]\nupdater = "files"\nhealthy_s = 0.1\n'

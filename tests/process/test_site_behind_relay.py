@@ -135,14 +135,14 @@ def test_a_relay_that_restarts_during_a_download_fails_no_update(
         *("create", "artifact", f"{ZONE}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(release.read_bytes())),
     )
-    site.ctl("create", "policy", f"{ZONE}/release", "--version", "app=2.0", "--yes")
+    site.ctl("create", "policy", f"{ZONE}/release", "--version", "gateway=2.0", "--yes")
     installed, settings = tmp_path / "gateway", tmp_path / "node.toml"
     installed.mkdir()
     settings.write_text(
         f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{installed}' }}\n"
     )
     site.start_relay()
-    site.start_agent("edge-1", "--config", str(settings), "--component-type", "gateway")
+    site.start_agent("edge-1", "--config", str(settings))
     site.wait_until_live("edge-1")
     site.uplink.slow(100_000)
     with site.ctl.start("command", "apply-desired", "edge-1", "--wait") as waiting:

@@ -28,7 +28,7 @@ POLICY = "components: {app: {configuration: {souverix/files: {app.conf: '{{ valu
 
 SETTINGS = """
 secrets_directory = "{tmpfs}"
-component_type = "none"
+component_type = "host"
 scripts.tell = "{app}/tell"
 [components.app]
 updater = "files"
@@ -47,7 +47,7 @@ def test_a_copied_disk_reveals_no_secret(
     app, state, settings = disk / "app", disk / f"agent-{NODE}", disk / "node.toml"
     app.mkdir(parents=True)
     settings.write_text(SETTINGS.format(app=app, tmpfs=tmpfs))
-    document, rendered = state / "config/app.json", app / "config/app.conf"
+    document, rendered = state / "config/host.json", app / "config/app.conf"
     (app / "tell").write_text(f"#!/bin/sh\ncat {document} {rendered}")
     (app / "tell").chmod(0o755)
     plans = [DomainPlan(ZONE, log="sqlite")]
@@ -55,7 +55,7 @@ def test_a_copied_disk_reveals_no_secret(
 
     def secret(field: str, name: str) -> tuple[str, str]:
         (tmp_path / name).write_text(f"{SECRET} {name}")
-        return "--secret", f"app:{field}={tmp_path / name}"
+        return "--secret", f"{field}={tmp_path / name}"
 
     def arrives(file: Path, name: str) -> None:
         wait_until(lambda: file.exists() and f"{SECRET} {name}" in file.read_text(), name, 180)
@@ -90,13 +90,13 @@ def test_a_copied_disk_reveals_no_secret(
         ctl("set", "domain", ZONE, "--drift-correction", "correct")
         wait_until(lambda: "LIFECYCLE_PHASE_ACTIVE" in twin(), "the node is active")
         file_key = key()
-        ctl("set", "desired-state", NODE, *secret("a", "earlier"))
+        ctl("set", "desired-state", NODE, *secret("host:a", "earlier"))
         arrives(document, "earlier")
         assert files_with(disk, SECRET)
 
         enroll_by_tpm(lab, ZONE, NODE, tpm)
         wait_until(lambda: key() not in ("", file_key), "the key is that of the TPM", 180)
-        ctl("set", "desired-state", NODE, *secret("b", "own"))
+        ctl("set", "desired-state", NODE, *secret("host:b", "own"))
         (policy := tmp_path / "policy.yaml").write_text(POLICY)
         ctl("create", "policy", f"{ZONE}/base", "-f", str(policy), *secret("app:c", "shared"))
         arrives(document, "own")
@@ -129,6 +129,6 @@ def test_a_copied_disk_reveals_no_secret(
         start_tpm_agent(lab, ZONE, NODE, tpm, "--config", str(settings))
         arrives(rendered, "shared")
         wait_until(lambda: "secrets were lost" in twin(), "the loss is reported")
-        ctl("set", "desired-state", NODE, *secret("a", "again"), *secret("b", "again"))
+        ctl("set", "desired-state", NODE, *secret("host:a", "again"), *secret("host:b", "again"))
         arrives(document, "again")
     assert not files_with(disk, SECRET)

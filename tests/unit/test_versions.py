@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
-from souverix.versions import read_version, version_difference
+from souverix.versions import read_version, version_difference, why_irreversible
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -97,3 +97,24 @@ def test_of_two_releases_one_is_behind_and_the_other_ahead(
     assert one is not None
     assert other is not None
     assert [one.impact, other.impact].count("ahead_of_desired") == 1
+
+
+@pytest.mark.parametrize(
+    ("running", "wanted", "marked", "crosses"),
+    [
+        ("5.0", "4.0", "5.0", True),
+        ("6.0", "4.0", "5.0", True),
+        ("6.0", "5.0", "5.0", False),
+        ("4.0", "3.0", "5.0", False),
+        ("5.0", "6.0", "5.0", False),
+        ("", "4.0", "5.0", False),
+        ("2:1.0", "1:9.0", "2:1.0", True),
+        ("bbb", "aaa", "bbb", True),
+        ("bbb", "ccc", "bbb", False),
+    ],
+)
+def test_only_a_downgrade_across_a_marked_version_is_irreversible(
+    running: str, wanted: str, marked: str, crosses: bool
+) -> None:
+    updates = [("aaa", "bbb"), ("6.0", "5.0")]
+    assert bool(why_irreversible(running, wanted, {marked: "new schema"}, updates)) is crosses

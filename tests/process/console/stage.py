@@ -212,7 +212,10 @@ def _start(stage: Stage) -> None:
     federation.start_relay(HARBOUR, RELAY)
     for domain, (count, site, component) in SIMULATED.items():
         spec = node_pb2.NodeSpec(
-            kind=node_pb2.NODE_KIND_EDGE, component_type=component, labels={"site": site}
+            kind=node_pb2.NODE_KIND_EDGE,
+            component_type=component,
+            tags=["voice"],
+            labels={"site": site},
         )
         federation.create_nodes(domain, node_names(f"{domain}-n", count), spec)
         federation.start_simulated_agents(domain, count)
@@ -288,21 +291,21 @@ def _write_on_both_sides(stage: Stage) -> None:
 
 
 def _roll_out(stage: Stage) -> None:
-    """Makes a rollout that has ended, one that failures have paused, and one of the region that runs for a day."""
-    done = f"--config app:ntp=pool --soak-time 1ms --filter 'id = {HARBOUR}-n14'"
-    stage.run(f"create rollout {HARBOUR}/clocks {done}", HARBOUR)
-    failing = "--action 'run-script recalibrate' --max-failures 1 -l site=quay"
-    stage.run(f"create rollout {HARBOUR}/recalibrate {failing}", HARBOUR)
-    for name, state in (("clocks", "COMPLETED"), ("recalibrate", "PAUSED")):
-        stage.ctl(ADMIN, HARBOUR)("wait", "rollout", f"{HARBOUR}/{name}", "--for", f"state={state}")
+    """Creates a completed rollout, a job that a failure has paused, and a regional rollout that runs for a day."""
+    wait = partial(stage.ctl(ADMIN, HARBOUR), "wait")
+    stage.run(f"set node {HARBOUR}-n14 --tag voice --tag clock", HARBOUR)
+    done = "--config app:ntp=pool --soak-time 1ms --node-tag clock"
+    stage.run(f"create policy {HARBOUR}/clocks {done}", HARBOUR)
+    failing = "--action 'run-script recalibrate' --max-unavailable 1 -l site=quay"
+    stage.run(f"create job {HARBOUR}/recalibrate {failing}", HARBOUR)
+    wait("rollout", f"{HARBOUR}/clocks", "--for", "state=COMPLETED")
+    wait("job", f"{HARBOUR}/recalibrate", "--for", "rollout.state=PAUSED")
     waves = "--wave 'first: 20%' --wave 'half: 50%' --soak-time 1d --node-timeout 2d"
-    sites = "-l 'site in (harbour,mine,depot)'"
-    stage.run(
-        f"create rollout {REGION}/codecs --config app:codec=opus {sites} {waves} --yes", REGION
-    )
+    codecs = "--config app:codec=opus --node-tag voice"
+    stage.run(f"create policy {REGION}/codecs {codecs} {waves} --yes", REGION)
 
     def is_at_rest() -> bool:
-        request = rollout_pb2.GetRolloutRequest(name=f"domains/{REGION}/rollouts/codecs")
+        request = rollout_pb2.GetRolloutRequest(name=f"domains/{REGION}/policies/codecs")
         counts = stage.client().call(request).rollout.waves
         is_counted = nodes_in(*counts) == sum(count for count, *_ in SIMULATED.values())
         return is_counted and counts[0].soaking == nodes_in(counts[0])

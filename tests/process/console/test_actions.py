@@ -85,13 +85,11 @@ def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None
     running.ctl("create", "policy", f"{ZONE}/base", *declared)
     running.ctl("command", "apply-desired", FIRST, "--wait")
     running.ctl("set", "policy", f"{ZONE}/base", "--config", "app:log.level=debug", *declared[2:])
-    running.waits_for(
-        f"/nodes/{FIRST}", "configuration.log.level debug by policy base of zone why?"
-    )
+    running.waits_for(f"/nodes/{FIRST}", "app:log.level debug by policy base of zone why?")
     shown = running.operator.read(f"/nodes/{FIRST}")
     differing, _, same = shown.partition("Other values")
-    assert "configuration.log.files" not in differing
-    assert "configuration.log.files 3 by policy base of zone why? 3" in same
+    assert "app:log.files" not in differing
+    assert "app:log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
     running.waits_for(f"/nodes/{FIRST}", "decided alone")
     running.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
@@ -160,22 +158,12 @@ def test_who_may_not_act_reads_why(running: Running) -> None:
     assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}/authority")
 
 
-def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
-    page = f"/domains/{TOP}/rollouts/next"
-    running.ctl("create", "rollout", f"{TOP}/next", "--version", "app=3.0")
-    running.waits_for(page, "Pause rollout")
-    running.operator.do("abort-rollout", name=page.removeprefix("/"))
-    running.waits_for(page, "It has ended for good")
-    for undo in ("next-undone", "next-undone-2"):
-        assert undo in running.operator.do("undo-rollout", name=page.removeprefix("/"))
-
-
 def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
-    name = f"domains/{TOP}/rollouts/careful"
-    running.ctl("create", "rollout", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
-    running.waits_for(f"/{name}", '"target_version": "4.0"')
+    name = f"domains/{TOP}/policies/careful"
+    running.ctl("create", "policy", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
+    running.waits_for(f"/domains/{TOP}/rollouts/careful", '"target_version": "4.0"')
     assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
-    running.ctl("delete", "rollout", f"{TOP}/careful")
+    running.ctl("delete", "policy", f"{TOP}/careful")
 
 
 def test_a_domain_is_handed_over(running: Running) -> None:

@@ -61,7 +61,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         for node in ("n1", "n2"):
             ctl("create", "node", node)
         ctl("create", "policy", f"{TOP}/base", "--version", "app=2.0")
-        ctl("create", "rollout", ROLLOUT, "--version", "app=2.0")
+        ctl("create", "policy", ROLLOUT, "--config", "app:port=1", "--wave", "50%")
         with showing(ctl) as address:
             yield Running(federation, ctl, address)
 
@@ -176,7 +176,7 @@ def test_an_open_page_shows_a_change(running: Running) -> None:
 
 def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None:
     wait_until(lambda: running.state() == "RUNNING", "the rollout")
-    form = {"name": f"domains/{TOP}/rollouts/gateway", "back": ROLLOUT_PAGE}
+    form = {"name": f"domains/{TOP}/policies/gateway", "back": ROLLOUT_PAGE}
     with running.browser() as browser:
         asked = browser.get("/do/pause-rollout", params=form)
         assert "No further node is updated" in asked.text
@@ -188,7 +188,7 @@ def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None
         assert 'role="status"' in done.text
         assert 'role="status"' not in browser.get(ROLLOUT_PAGE).text
     wait_until(partial(_is_paused, running), "the pause")
-    refused = {**form, "name": "domains/nowhere/rollouts/gateway"}
+    refused = {**form, "name": "domains/nowhere/policies/gateway"}
     with running.browser() as browser:
         assert "This is not possible now" in browser.get("/do/pause-rollout", params=refused).text
 
@@ -229,7 +229,7 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
         (f"add-node?domain={TOP}&node=My+Pump", "Name of the node 'My Pump' is no id"),
         ("approve-enrollment", "Nothing is chosen"),
         (
-            f"start-rollout?domain={TOP}&id=r&target-version=3&filter=n1",
+            f"create-job?domain={TOP}&id=r&action=restart&filter=n1",
             "Nodes Filter, position 1: 'n1' is not a field",
         ),
     ],

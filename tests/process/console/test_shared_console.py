@@ -27,7 +27,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 TOP = "global"
 #: Groups of each person. The first is domain-admin, the second viewer.
 PEOPLE = {"alice": ["noc"], "bob": ["guests"], "mallory": []}
-ROLLOUT = {"name": f"domains/{TOP}/rollouts/gateway", "back": "/"}
+ROLLOUT = {"name": f"domains/{TOP}/policies/gateway", "back": "/"}
 PAUSE = "/do/pause-rollout"
 
 
@@ -91,7 +91,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         )
         ctl("create", "node", "n1")
         ctl("create", "policy", f"{TOP}/base", "--version", "app=2.0")
-        ctl("create", "rollout", f"{TOP}/gateway", "--version", "app=2.0")
+        ctl("create", "policy", f"{TOP}/gateway", "--config", "app:port=1", "--wave", "50%")
         ctl("create", "role-binding", TOP, "--role", "domain-admin", "--member", "group:noc@corp")
         ctl("create", "role-binding", TOP, "--role", "viewer", "--member", "group:guests@corp")
         certificate = federation.certificates.leaf(TOP, Kind.CONTROLLER, "console")

@@ -39,9 +39,10 @@ esac
 
 
 def wanted(version: str, document: dict[str, Any] | None = None) -> action_pb2.ResolvedConfig:
-    apply = action_pb2.ResolvedConfig(target_version=version, policy="p1", policy_version="7")
+    apply = action_pb2.ResolvedConfig(policy="p1", policy_version="7")
+    apply.components["gateway"].target_version = version
     if document is not None:
-        apply.document.update(document)
+        apply.components["gateway"].document.update(document)
     return apply
 
 
@@ -55,6 +56,9 @@ class Node:
         reports = [each for each in self.controller.reports if each.HasField("actual_state")]
         return reports[-1].actual_state if reports else node_pb2.ActualState()
 
+    def gateway(self) -> node_pb2.ComponentState:
+        return next(iter(self.state().components), node_pb2.ComponentState())
+
     def last_update(self) -> int:
         """The state of the newest update."""
         updates = [update for each in self.state().components for update in each.updates]
@@ -62,7 +66,7 @@ class Node:
 
     async def runs(self, version: str, after: int) -> node_pb2.ActualState:
         """Waits until an update ended in a state, and the node runs a version."""
-        await until(lambda: (self.state().reported_version, self.last_update()) == (version, after))
+        await until(lambda: (self.gateway().version, self.last_update()) == (version, after))
         return self.state()
 
     async def order(self, command_id: str, apply: action_pb2.ResolvedConfig) -> Any:
@@ -91,7 +95,6 @@ async def running(path: Path, *others: str) -> AsyncIterator[Node]:
 node = "{NODE}"
 controllers = ["{controller.address}"]
 state_dir = "{path / "state"}"
-component_type = "gateway"
 """
         homes = {"gateway": path / "home", **{name: path / name for name in others}}
         for name, home in homes.items():
@@ -114,7 +117,7 @@ async def test_a_node_keeps_to_the_desired_state_that_arrives(tmp_path: Path) ->
     async with running(tmp_path) as node:
         await node.controller.send(NODE, desired_state=wanted("1", {"port": 1}))
         state = await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
-        assert dict(state.configuration) == {"port": 1}
+        assert dict(node.gateway().configuration) == {"port": 1}
         assert (state.policy, state.policy_version) == ("p1", "7")
         assert state.runtime.health == node_pb2.RUNTIME_HEALTH_OK
         (node.home / "config.json").write_text('{"port": 2}')
@@ -126,9 +129,9 @@ async def test_a_node_keeps_to_the_desired_state_that_arrives(tmp_path: Path) ->
 async def test_a_command_has_the_outcome_of_the_update(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         done = await node.order("c1", wanted("1"))
-        assert (done.state, done.output["version"]) == (SUCCEEDED, "1")
-        state = await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
-        assert (state.policy, state.policy_version) == ("p1", "7")
+        assert (done.state, done.output["components"]["gateway"]["version"]) == (SUCCEEDED, "1")
+        await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
+        await until(lambda: (node.state().policy, node.state().policy_version) == ("p1", "7"))
         broken = await node.order("c2", wanted("2"))
         assert broken.state == FAILED
         assert broken.error_message == "gateway: ROLLED_BACK: it is failed: no reason given"
@@ -173,7 +176,7 @@ async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_pa
         refused = await node.order("c1", unknown)
         assert (refused.state, refused.error_message) == (
             FAILED,
-            "this node has no component whose version could change",
+            "this node has no updater for boiler",
         )
 
 
@@ -188,8 +191,8 @@ async def test_a_command_fails_if_the_component_cannot_be_inspected(tmp_path: Pa
 async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         (node.home / "config.json").write_text(json.dumps({"numbers": [1] * 50_000}))
-        await until(lambda: bool(node.state().config_hash))
-        assert not node.state().HasField("configuration")
+        await until(lambda: bool(node.gateway().config_hash))
+        assert not node.gateway().HasField("configuration")
         assert max(each.ByteSize() for each in node.controller.reports) <= MAX_REPORT_BYTES
 
 

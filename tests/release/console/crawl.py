@@ -27,14 +27,14 @@ _ASKED = (
     "/find?q=site",
     "/find?q=ssl",
     f"/do/create-policy?domain={HARBOUR}&id=winter&config=heater=off",
-    f"/do/start-rollout?domain={HARBOUR}&id=winter&target-version=2.0.0",
+    f"/do/create-policy?domain={HARBOUR}&id=winter&version=app=2.0.0&max-unavailable=2",
     f"/nodes/{NODE}/packages?name=ssl",
 )
 
 #: Forms with previews of different kinds.
 _FORMS = (
     "create-policy",
-    "start-rollout",
+    "undo-rollout",
     "keep-value",
     "approve-enrollment",
     "transfer-authority",

@@ -77,8 +77,8 @@ class Figures:
 
     def rollout(self, name: str, field: str, wave: str = "") -> Any:
         rollout = self._ask("GetRollout", name=name).rollout
-        if "." in field:
-            return attrgetter(field)(rollout)
+        if field == "budget":
+            return rollout.budget
         return sum(
             count
             for each in ([rollout.waves[int(wave)]] if wave else rollout.waves)

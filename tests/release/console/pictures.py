@@ -36,7 +36,7 @@ PICTURES = {
     "graph": (ADMIN, f"/domains/{TOP}/graph?chosen=nodes/{RELAY}"),
     "site": (MINE_ADMIN, "/"),
     "node": (HARBOUR_ADMIN, f"/nodes/{NODE}"),
-    "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/rollouts/recalibrate"),
+    "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/jobs/recalibrate"),
     "form": (
         HARBOUR_ADMIN,
         f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&config=defrost=hourly",

@@ -45,7 +45,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
-PAUSED = f"domains/{HARBOUR}/rollouts/recalibrate"
+PAUSED = f"domains/{HARBOUR}/jobs/recalibrate"
 
 NAME = f"domains/{HARBOUR}/policies/trial"
 CREATE, EDIT = f"/do/create-policy?domain={HARBOUR}", f"/do/edit-policy?name={NAME}&back=/{NAME}"
@@ -103,16 +103,10 @@ def test_a_zone_sees_its_share_and_who_decides(stage: Stage, user: str, zone: st
 def test_a_rollout_with_too_many_failures_offers_only_what_helps(stage: Stage) -> None:
     person = stage.person(HARBOUR_ADMIN)
     page = person.read(f"/{PAUSED}")
-    assert "Why it paused The update of 1 node failed, the limit is 1. " in page
-    buttons = ("Retry rollout", "Allow more failures", "Resume rollout", "Undo rollout")
+    assert re.search("Why it paused .*1 node", page)
+    buttons = ("Retry rollout", "Resume rollout", "Pause rollout", "Undo rollout")
     assert [each in page for each in buttons] == [True, True, False, False]
-    assert "it would stay paused" in person.ask("resume-rollout", name=PAUSED)
-    assert "to update" in person.ask("tolerate-failures", name=PAUSED, **{"max-failures": "5"})
-
-
-def test_a_rollout_without_a_target_names_the_fields_to_fill(stage: Stage) -> None:
-    asked = stage.person(HARBOUR_ADMIN).ask("start-rollout", domain=HARBOUR, id="empty")
-    assert "Version The rollout brings its nodes nothing; give “Version”" in asked
+    assert "it is paused" in person.ask("pause-rollout", name=PAUSED, job="yes")
 
 
 def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage) -> None:
@@ -128,7 +122,7 @@ def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage)
 
 def test_the_shown_command_has_the_effect_of_the_form(stage: Stage, hana: httpx.Client) -> None:
     typed = {
-        "config": "log.level = it's $HOME\r\nports=[1, 2]",
+        "config": "app:log.level = it's $HOME\r\napp:ports=[1, 2]",
         "priority": "-3",
         "enforced": "yes",
     }
@@ -136,7 +130,10 @@ def test_the_shown_command_has_the_effect_of_the_form(stage: Stage, hana: httpx.
     assert spec(stage) is None
     stage.ctl(HARBOUR_ADMIN)(*command_on(preview))
     by_command = spec(stage)
-    assert by_command["configuration"] == {"log": {"level": "it's $HOME"}, "ports": [1, 2]}
+    assert by_command["components"]["app"]["configuration"] == {
+        "log": {"level": "it's $HOME"},
+        "ports": [1, 2],
+    }
     assert "was deleted" in send(hana, hana.get(f"/do/delete-policy?name={NAME}")).text
     assert "The policy was created" in send(hana, preview, {"reason": "by a form"}).text
     assert spec(stage) == by_command
@@ -157,7 +154,7 @@ def test_what_was_typed_after_the_preview_is_previewed_first(
     stage: Stage, hana: httpx.Client
 ) -> None:
     preview = send(hana, hana.get(CREATE), TRIAL)
-    assert "Nothing was done yet" in send(hana, preview, {"target-version": "9"}).text
+    assert "Nothing was done yet" in send(hana, preview, {"version": "app=9"}).text
     assert spec(stage) is None
 
 
@@ -165,7 +162,7 @@ def test_what_was_typed_after_the_preview_is_previewed_first(
     ("field", "value"),
     [
         ("id", "Not Valid"), ("id", "radio"), ("id", "--help"), ("id", ""), ("min-battery", "101"),
-        ("config", "no value"), ("config", "a={"), ("maintenance-window", "sometimes"),
+        ("config", "no value"), ("config", "app:a={"), ("maintenance-window", "sometimes"),
     ],
 )  # fmt: skip
 def test_a_wrong_value_stays_with_its_reason(hana: httpx.Client, field: str, value: str) -> None:
@@ -185,17 +182,24 @@ def test_an_edit_writes_only_what_was_changed(
     expected, form = spec(stage), hana.get(EDIT)
     assert "Nothing changed" in send(hana, form).text
     config = fields_in(form)["config"]
-    assert config.splitlines() == ["a.b=1", 'hosts={"x.y": 1}', "key=(secret)", 'text="1"']
-    cleared = dict.fromkeys(("priority", "min-battery", "enforced", "target-component"), "")
+    assert config.splitlines() == [
+        "app:a.b=1",
+        'app:hosts={"x.y": 1}',
+        "app:key=(secret)",
+        'app:text="1"',
+    ]
+    cleared = dict.fromkeys(("priority", "min-battery", "enforced", "version"), "")
     assert "was saved" in do(hana, EDIT, cleared | {"config": config.replace("a.b", "c")}).text
-    expected["configuration"]["c"] = expected["configuration"].pop("a")["b"]
-    for name in ("priority", "enforced", "components", "constraints"):
+    document = expected["components"]["app"]["configuration"]
+    document["c"] = document.pop("a")["b"]
+    del expected["components"]["db"]
+    for name in ("priority", "enforced", "constraints"):
         del expected[name]
     assert {name: value for name, value in spec(stage).items() if value} == expected
 
 
 def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx.Client) -> None:
-    do(hana, CREATE, TRIAL | {"config": "a=1\nb=1"})
+    do(hana, CREATE, TRIAL | {"config": "app:a=1\napp:b=1"})
     preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
     deletion = hana.get(f"/do/delete-policy?name={NAME}")
     stage.run(f"set policy {HARBOUR}/trial --config app:b=3 --priority 7", HARBOUR)
@@ -205,9 +209,12 @@ def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx
         "user:ada has changed this policy while you were editing: Configuration, Priority"
         in again.text
     )
-    assert spec(stage)["configuration"] == {"a": 1, "b": 3}
+    assert spec(stage)["components"]["app"]["configuration"] == {"a": 1, "b": 3}
     send(hana, again)
-    assert (spec(stage)["configuration"], spec(stage)["priority"]) == ({"a": 2, "b": 3}, 7)
+    assert (spec(stage)["components"]["app"]["configuration"], spec(stage)["priority"]) == (
+        {"a": 2, "b": 3},
+        7,
+    )
 
 
 def test_access_is_given_changed_and_taken_away_at_a_site_that_is_cut_off(stage: Stage) -> None:

@@ -51,8 +51,8 @@ class Zone(NamedTuple):
     def get(self, kind: str, name: str) -> Any:
         return self.run(f"get {kind} {HARBOUR}/{name}")[kind]
 
-    def wait_for_rollout(self, name: str, state: str) -> None:
-        wait_until(lambda: self.get("rollout", name).get("state", "").endswith(state), state)
+    def wait_for_job(self, name: str, state: str) -> None:
+        wait_until(lambda: self.get("job", name)["rollout"].get("state", "").endswith(state), state)
 
 
 class Job:
@@ -167,36 +167,38 @@ def test_a_policy_is_read_and_edited_with_a_preview(job: Job, zone: Zone) -> Non
 
 
 def _configuration(zone: Zone, policy: str) -> Any:
-    return zone.get("policy", policy)["spec"]["configuration"]
+    return zone.get("policy", policy)["spec"]["components"]["app"]["configuration"]
 
 
 def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     name = f"next-{zone.link}"
     node = f"{HARBOUR}-n12" if zone.link == "linked" else f"{HARBOUR}-n13"
+    zone.run(f"set node {node} --tag {name}")
     job.open("Rollouts")
-    job.click("Start rollout")
+    job.click("Create policy")
     job.field("Name").fill(name)
-    job.field("Version").fill("souverix-rempart-1.6.0")
-    job.field("Nodes").fill(f"id = {node}")
+    job.field("Versions").fill("app=souverix-rempart-1.6.0")
+    job.field("Only nodes with these tags").fill(name)
+    job.field("Waves").fill("10%")
     job.click("Preview")
-    job.sees("1 node to update", f"souverixctl create rollout {HARBOUR}/{name}")
+    job.sees("1 node to update", f"souverixctl create policy {HARBOUR}/{name}")
     assert name not in str(zone.run("get rollouts"))
-    job.click("Start rollout")
+    job.click("Create policy")
     wait_until(lambda: "rempart-1.6.0" in str(zone.run(f"get node {node}")), "the new version")
 
 
 def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> None:
     name = f"tune-{zone.link}"
-    failing = f"--action 'run-script tune' --max-failures 1 --filter 'id = {GATEWAY}'"
-    zone.run(f"create rollout {HARBOUR}/{name} {failing}")
-    zone.wait_for_rollout(name, "PAUSED")
+    failing = f"--action 'run-script tune' --filter 'id = {GATEWAY}'"
+    zone.run(f"create job {HARBOUR}/{name} {failing}")
+    zone.wait_for_job(name, "PAUSED")
     job.open("Rollouts")
     job.click(name)
-    job.sees("Why it paused", f"{GATEWAY}: ", "carried out the command: ", "It cannot be resumed")
+    job.sees("Why it paused", f"{GATEWAY}: ", "carried out the command: ")
     job.click("Abort rollout")
     job.field("Reason, for the audit log").fill("the script is missing")
     job.click("Abort rollout")
-    zone.wait_for_rollout(name, "ABORTED")
+    zone.wait_for_job(name, "ABORTED")
 
 
 def test_who_runs_a_package_is_found_and_exported(job: Job, zone: Zone) -> None:
@@ -317,7 +319,7 @@ def bound_site(stage: Stage) -> Stage:
 @pytest.mark.parametrize(
     ("entry", "button", "field", "limit"),
     [
-        ("Policies", "Create policy", "Target version", "change policies"),
+        ("Policies", "Create policy", "Versions", "change policies"),
         ("Rollouts", "Start rollout", "Version", "set versions"),
     ],
 )

@@ -146,7 +146,7 @@ def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> No
         ("CRANE", f"/nodes/{CRANE}"),
         ("Site=Quay", f"/nodes/{BUOY}"),
         ("OutDoor", f"/domains/{HARBOUR}/policies/outdoor"),
-        ("Recal", f"/domains/{HARBOUR}/rollouts/recalibrate"),
+        ("Recal", f"/domains/{HARBOUR}/jobs/recalibrate"),
         ("Codecs", f"/domains/{HARBOUR}/rollouts/north.codecs"),
         ("OpenSSL", f"/domains/{HARBOUR}/software?purl=OpenSSL"),
     ],
@@ -188,7 +188,11 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
         .commands[0]
         .name,
         "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
-        "rollout held": "rollouts/recalibrate",
+        "rollout held": "jobs/recalibrate",
+        "policy degraded": "policies/clocks",
+        "policy edit lost": "policies/radio",
+        "secret restored": "policies/clocks",
+        "zone patch obsolete": "policies/clocks",
     }
     addresses, names = set(), set()
     for kind in KINDS.values():

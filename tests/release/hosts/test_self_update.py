@@ -77,7 +77,6 @@ node = "{NODE}"
 controllers = ["{federation.address(TOP)}"]
 state_dir = "{self._state_dir}"
 tls = "{federation.enroll(TOP, Kind.NODE, NODE)}"
-component_type = "host"
 updates_by_service = true
 """
         for component, check in checks.items():

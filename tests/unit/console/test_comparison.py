@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.json_format import ParseDict
 
-from souverix.console.pages.comparison import compare
+from souverix.console.pages.comparison import compare, field_label
 from souverix.v1 import node_pb2
 
 POLICY = "domains/zone/policies/base"
@@ -15,10 +15,10 @@ POLICY = "domains/zone/policies/base"
 def node(desired: dict[str, Any], actual: dict[str, Any], drift: dict[str, Any]) -> node_pb2.Node:
     document = {
         "effectiveDesiredState": {
-            "desiredState": {"configuration": desired},
-            "decidedBy": {"configuration": POLICY},
+            "desiredState": {"components": {"sip": {"configuration": desired}}},
+            "decidedBy": {"components.sip.configuration": POLICY},
         },
-        "actualState": {"configuration": actual},
+        "actualState": {"components": [{"name": "sip", "configuration": actual}]},
         "drift": drift,
     }
     return ParseDict(document, node_pb2.Node())
@@ -27,7 +27,9 @@ def node(desired: dict[str, Any], actual: dict[str, Any], drift: dict[str, Any])
 def test_only_fields_that_differ_come_first_each_with_its_source() -> None:
     drift = {
         "objects": 1,
-        "details": [{"field": "log.level", "desired": "info", "actual": "debug"}],
+        "details": [
+            {"component": "sip", "field": "log.level", "desired": "info", "actual": "debug"}
+        ],
     }
     found = compare(
         node(
@@ -37,27 +39,37 @@ def test_only_fields_that_differ_come_first_each_with_its_source() -> None:
         )
     )
     [row] = found.different
-    assert (row.field, row.desired, row.actual) == ("configuration.log.level", "info", "debug")
+    assert (field_label(row.field), row.desired, row.actual) == ("sip:log.level", "info", "debug")
     assert row.source == POLICY
-    same = [(row.field, row.desired, row.actual) for row in found.same]
+    same = [(field_label(row.field), row.desired, row.actual) for row in found.same]
     assert same == [
-        ("configuration.log.files", "3", "3"),
-        ("configuration.ports", "[80, 443]", "[80, 443]"),
+        ("sip:log.files", "3", "3"),
+        ("sip:ports", "[80, 443]", "[80, 443]"),
     ]
 
 
 def test_an_object_that_is_not_wanted_is_told_once() -> None:
-    drift = {"objects": 1, "details": [{"field": "log", "actual": {"level": "debug", "files": 3}}]}
+    drift = {
+        "objects": 1,
+        "details": [{"component": "sip", "field": "log", "actual": {"level": "debug", "files": 3}}],
+    }
     found = compare(node({}, {"log": {"level": "debug", "files": 3}}, {"configDrift": drift}))
-    assert [(row.field, row.desired) for row in found.different] == [
-        ("configuration.log", "absent")
+    assert [(field_label(row.field), row.desired) for row in found.different] == [
+        ("sip:log", "absent")
     ]
     assert not found.same
 
 
 def test_an_accepted_difference_is_told_with_its_waiver() -> None:
-    waiver = {"field": "configuration.port", "reason": "a test", "principal": "user:alice"}
-    waived = {"waiver": waiver, "configuration": {"field": "port", "desired": 80, "actual": 81}}
+    waiver = {
+        "field": "components.sip.configuration.port",
+        "reason": "a test",
+        "principal": "user:alice",
+    }
+    waived = {
+        "waiver": waiver,
+        "configuration": {"component": "sip", "field": "port", "desired": 80, "actual": 81},
+    }
     found = compare(node({"port": 80}, {"port": 81}, {"waived": [waived]}))
     assert not found.different
     [accepted] = found.waived
@@ -67,17 +79,20 @@ def test_an_accepted_difference_is_told_with_its_waiver() -> None:
 
 
 def test_a_version_that_the_node_has_not_reported_is_not_hidden() -> None:
-    unreported = node({}, {}, {"unknownFields": ["target_version"]})
-    unreported.effective_desired_state.desired_state.target_version = "2.0"
+    unreported = node({}, {}, {"unknownFields": ["components.sip.target_version"]})
+    unreported.effective_desired_state.desired_state.components["sip"].target_version = "2.0"
     found = compare(unreported)
-    assert [(row.field, row.desired, row.actual) for row in found.different] == [
-        ("version", "2.0", "")
+    assert [(field_label(row.field), row.desired, row.actual) for row in found.different] == [
+        ("sip version", "2.0", "")
     ]
     assert not found.same
 
 
 def test_fields_that_the_controller_does_not_name_are_counted() -> None:
-    drift = {"objects": 3, "details": [{"field": "a", "desired": 1, "actual": 2}]}
+    drift = {
+        "objects": 3,
+        "details": [{"component": "sip", "field": "a", "desired": 1, "actual": 2}],
+    }
     found = compare(
         node({"a": 1, "b": 1, "c": 1}, {"a": 2, "b": 2, "c": 2}, {"configDrift": drift})
     )

@@ -23,7 +23,7 @@ class Controller(AsyncClient):
     async def call(self, request: Any) -> Any:
         if isinstance(request, policy_pb2.GetPolicyRequest):
             policy = policy_pb2.Policy(name=request.name, etag="1")
-            policy.spec.configuration["key"] = f"{PREFIX}x"
+            policy.spec.components["app"].configuration["key"] = f"{PREFIX}x"
             return policy_pb2.GetPolicyResponse(policy=policy)
         if isinstance(request, node_pb2.GetNodeRequest):
             spec = node_pb2.NodeSpec(labels={"note": "x\nrole=core"})
@@ -62,9 +62,9 @@ async def test_a_node_is_named_under_any_prefix() -> None:
 
 
 async def test_a_link_cannot_put_a_value_out_of_sight() -> None:
-    page = await opened("start-rollout", domain="d", policy="no", config="\n" * 20 + "a=1")
+    page = await opened("create-policy", domain="d", priority="no", config="\n" * 20 + "a=1")
     assert page["form"]["config"] == "a=1"
-    assert "policy" not in [each.field.name for each in page["sheet"]["inputs"] if each.is_folded]
+    assert "priority" not in [each.field.name for each in page["sheet"]["inputs"] if each.is_folded]
 
 
 async def test_a_number_that_is_too_large_stays_in_its_form() -> None:

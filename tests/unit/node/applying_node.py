@@ -14,13 +14,16 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.records import Measured, Record, write_record
 from souverix.node.work.applier import Applier
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import (
     PayloadError,
 )
+from souverix.v1 import node_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
+from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
 
@@ -32,7 +35,7 @@ class Node:
         store = database(path)
         identity = Identity(store, NODE)
         self.components = Components(
-            path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files")), "gateway"
+            path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files"))
         )
         self.backlog = Backlog(store, identity)
         reporter = Reporter(
@@ -40,7 +43,7 @@ class Node:
             identity,
             self.backlog,
             ConfigurationStore(path / "config", store, NODE),
-            software_version="",
+            unmanaged_versions={},
             clock=SetClock().clock(),
             chance=lambda: 0.5,
             on_append=lambda: None,
@@ -61,6 +64,23 @@ class Node:
         if digest == SLOW:
             await asyncio.Event().wait()
 
+    async def deliver(self, desired: action_pb2.ResolvedConfig) -> None:
+        """Has the applier process a desired state."""
+        self.applier.receive(desired)
+        async with self.running():
+            await until(lambda: not self.applier.is_working)
+
+    def report(self, **measured: Measured) -> node_pb2.ActualState:
+        """Returns the node's report after these components were inspected."""
+        for name, each in measured.items():
+            directory = self.components.payloads(name).parent
+            directory.mkdir(parents=True, exist_ok=True)
+            write_record(directory, Record(measured=each))
+        states: list[node_pb2.ActualState] = []
+        self.applier.reporter.describe = states.append
+        self.applier.reporter.report_actual_state(always=True)
+        return states[0]
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         stop = asyncio.Event()
@@ -73,4 +93,5 @@ class Node:
 
 
 def wanted(version: str, digest: str) -> action_pb2.ResolvedConfig:
-    return action_pb2.ResolvedConfig(target_version=version, payload_digest=digest)
+    gateway = action_pb2.ResolvedComponent(target_version=version, payload_digest=digest)
+    return action_pb2.ResolvedConfig(components={"gateway": gateway})

@@ -40,7 +40,7 @@ class Desk:
         identity = Identity(store, NODE)
         clock = SetClock().clock()
         configuration = ConfigurationStore(path / "config", store, NODE)
-        components = Components(path, {}, "")
+        components = Components(path, {})
         self.backlog = Backlog(store, identity)
         self.log = path / "gateway.log"
         logs = CollectedLogs([str(self.log)], path)
@@ -51,7 +51,7 @@ class Desk:
             identity,
             self.backlog,
             configuration,
-            software_version="",
+            unmanaged_versions={},
             clock=clock,
             chance=lambda: 0.5,
             on_append=lambda: None,

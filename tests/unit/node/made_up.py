@@ -18,6 +18,7 @@ from souverix.node.clock import Clock
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
+from tests.components import APP, Document, running_app
 
 NODE = "edge-7"
 
@@ -126,8 +127,16 @@ def command(
 
 
 def state_report(version: str) -> nodelink_pb2.Report:
-    return nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version=version))
+    return nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app(version)))
 
 
 def inventory_report(hostname: str) -> nodelink_pb2.Report:
     return nodelink_pb2.Report(inventory=observation_pb2.Inventory(hostname=hostname))
+
+
+def configuring(document: Document, name: str = APP) -> action_pb2.ResolvedConfig:
+    """Returns a spec with only the configuration of one component."""
+    spec = action_pb2.ResolvedConfig()
+    spec.components[name].document.update(document)
+    spec.components[name].document.SetInParent()
+    return spec

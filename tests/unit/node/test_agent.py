@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2, nodelink_pb2
@@ -18,7 +19,8 @@ from souverix.node.storage.ledger import INTERRUPTED, EntryState, Ledger
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
-from tests.unit.node.made_up import NODE, command, running_agent
+from tests.components import app_state
+from tests.unit.node.made_up import NODE, command, configuring, running_agent
 from tests.unit.node.scripted_controller import ScriptedController, fence, serving
 from tools.lab.waiting import until
 
@@ -48,7 +50,7 @@ async def test_says_who_it_is_reports_and_says_goodbye(tmp_path: Path) -> None:
     assert not hello.HasField("highest_fence")
     assert [report.sequence for report in controller.reports] == [1, 2]
     assert controller.reports[0].inventory.hostname == NODE
-    assert controller.reports[1].actual_state.reported_version == "souverix-rempart-1.4.7"
+    assert app_state(controller.reports[1].actual_state).version == "souverix-rempart-1.4.7"
     assert controller.heartbeats[-1].HasField("rtt")
 
 
@@ -75,7 +77,7 @@ async def test_carries_out_each_action(tmp_path: Path) -> None:
         await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
         actions: dict[str, dict[str, Any]] = {
             "look": {"refresh_inventory": command_pb2.RefreshInventory()},
-            "apply": {"apply_config": action_pb2.ResolvedConfig(document=document)},
+            "apply": {"apply_config": configuring(document)},
             "ping": {"ping": command_pb2.Ping(payload="täst")},
             "new": {},
         }
@@ -94,14 +96,12 @@ async def test_carries_out_each_action(tmp_path: Path) -> None:
     assert reports[2].HasField("inventory")
     assert reports[3].HasField("actual_state")
     applied = reports[4].actual_state
-    assert applied.configuration == document
-    assert (applied.config_name, applied.config_hash) == (
-        "default",
-        results["apply"].output["config_hash"],
-    )
+    assert app_state(applied).configuration == document
+    output = MessageToDict(results["apply"].output)
+    assert output["components"] == {"app": {"config_hash": app_state(applied).config_hash}}
     # No frame of the link says which policy a document came from, so none is claimed.
     assert (applied.policy, applied.policy_version) == ("", "")
-    assert (tmp_path / "config/default.json").read_text() == '{"limits":[1,2.5],"mode":"strict"}'
+    assert (tmp_path / "config/app.json").read_text() == '{"limits":[1,2.5],"mode":"strict"}'
 
 
 async def test_a_repeated_command_is_answered_from_the_ledger(tmp_path: Path) -> None:
@@ -269,15 +269,15 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
     controller = ScriptedController()
     async with serving(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        action = action_pb2.ResolvedConfig(config_name="night", document=document)
+        action = configuring(document)
         frame = command("c", expire_us=in_a_minute_us(), apply_config=action)
         await controller.send(NODE, command=frame)
         await until(lambda: controller.results)
     async with running_agent(tmp_path, controller.address, max_report_age_s=0.001) as kept:
         # Reports from before may wait still.
-        await until(lambda: last_state(kept).config_name == "night")
+        await until(lambda: app_state(last_state(kept)).config_hash)
         reported = last_state(kept)
-    assert reported.configuration == document
+    assert app_state(reported).configuration == document
     assert reported.runtime.health == node_pb2.RUNTIME_HEALTH_OK
 
 
@@ -325,11 +325,11 @@ async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) ->
     async with serving(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
         desired = action_pb2.ResolvedConfig()
-        desired.document["password"] = "souverix-secret:0123:AAAA"
+        desired.components["app"].document["password"] = "souverix-secret:0123:AAAA"
         await controller.send(NODE, desired_state=desired)
         await until(lambda: bool(told()))
-        desired.document["password"] = "not secret"
+        desired.components["app"].document["password"] = "not secret"
         await controller.send(NODE, desired_state=desired)
-        await until((tmp_path / "config/default.json").exists)
+        await until((tmp_path / "config/app.json").exists)
     [text] = told()
     assert text.startswith("the secret password was encrypted for key 0123, and this node has key ")

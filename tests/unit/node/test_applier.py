@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from functools import partial
 from pathlib import Path
@@ -12,11 +13,13 @@ import pytest
 from souverix.agent.v1 import action_pb2
 from souverix.formats.oci import Image
 from souverix.node.errors import UpdateFailed
+from souverix.node.storage.declared_values import MAX_CONFIG_HASHES
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.records import Measured, Record, Target, Update, write_record
 from souverix.node.updates.states import State
 from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.payloads import fetch
+from souverix.node.work.reporter import MAX_STATE_BYTES
 from souverix.payloads.errors import (
     NoRoom,
     PayloadAbsent,
@@ -29,6 +32,7 @@ from souverix.trust.secret_values import id_of
 from souverix.v1 import node_pb2
 from tests.images import Blobs
 from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
+from tests.unit.node.made_up import configuring
 from tests.unit.node.updates.delivered import store_archive
 from tools.lab.waiting import until
 
@@ -74,7 +78,7 @@ async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
 ) -> None:
     node, request = Node(tmp_path), wanted("2", QUICK)
     node.error = PayloadAbsent("nobody has uploaded it")
-    request.release.content_required = True
+    request.components["gateway"].release.content_required = True
     with pytest.raises(UpdateFailed, match="nobody has uploaded it"):
         await node.applier.apply(request, "command")
     assert node.components.target("gateway").is_empty
@@ -128,8 +132,9 @@ async def test_attempts_that_hang_count_as_waiting_for_content(tmp_path: Path) -
 @pytest.mark.parametrize(
     "desired",
     [
-        action_pb2.ResolvedConfig(target_version="1", payload_digest="sha256:../../agent.db"),
-        action_pb2.ResolvedConfig(target_version="1\0"),
+        wanted("1", "sha256:../../agent.db"),
+        wanted("1\0", ""),
+        configuring({}, "../gateway"),
     ],
 )
 async def test_what_no_updater_can_get_is_refused(
@@ -156,7 +161,7 @@ async def test_a_restart_keeps_what_is_known_of_the_component(
 ) -> None:
     node = Node(tmp_path)
     directory = tmp_path / COMPONENTS_DIRECTORY / "gateway"
-    before = Target(version="1", command="earlier", policy="base")
+    before = Target(version="1", command="earlier")
     node.components.set_target("gateway", before)
     write_record(directory, Record(measured=Measured(version="1")))
     restarting = asyncio.create_task(node.applier.restart("gateway", "c1"))
@@ -175,7 +180,7 @@ async def test_a_restart_keeps_what_is_known_of_the_component(
         await restarting
     shown = node_pb2.ActualState()
     node.components.describe(shown)
-    assert (shown.reported_version, shown.policy) == ("1", "base")
+    assert (shown.components[0].version, target.version) == ("1", "1")
     assert not shown.components[0].updates, "a restart is no update"
 
 
@@ -198,9 +203,10 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
             digest = blobs.index(blobs.manifest("amd64", b"base", version.encode()))
             image = blobs.image(digest, "amd64")
             desired = wanted(version, image.manifest.digest)
-            desired.release.digest, desired.release.content.image_id = digest, image.id
+            release = desired.components["gateway"].release
+            release.digest, release.content.image_id = digest, image.id
             for blob in image.blobs:
-                desired.release.content.payloads.add(digest=blob.digest)
+                release.content.payloads.add(digest=blob.digest)
             sent.clear()
             applier.receive(desired)
             await until(lambda: node.components.target("gateway").version == version)  # noqa: B023 called at once
@@ -220,9 +226,9 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
 ) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
-    refused = action_pb2.ResolvedConfig(
-        target_version="2", document={"a": 1}, release={"refusal": "it is for arm64"}
-    )
+    refused = configuring({"a": 1}, "gateway")
+    refused.components["gateway"].target_version = "2"
+    refused.components["gateway"].release.refusal = "it is for arm64"
     with pytest.raises(UpdateFailed, match="version 2 is held back: it is for arm64"):
         await node.applier.apply(refused, "c1")
     async with node.running():
@@ -261,7 +267,7 @@ def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) 
 
 async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) -> None:
     node, text = Node(tmp_path, "db"), f"souverix-secret:zone/{'0' * 16}/{'1' * 16}:AAAA"
-    desired = action_pb2.ResolvedConfig(target_version="2")
+    desired = wanted("2", "")
     desired.components["db"].document.update({"password": text})
     async with node.running():
         node.applier.receive(desired)
@@ -273,3 +279,56 @@ async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) 
         node.applier.receive(complete)
         await until(lambda: text in node.components.target("db").config)
         assert not node.components.fetching
+
+
+async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Path) -> None:
+    node, desired = Node(tmp_path, "db"), wanted("2", "")
+    desired.policy, desired.components["db"].target_version = "base", "7"
+
+    await node.deliver(desired)
+
+    assert not node.report(gateway=Measured(version="2"), db=Measured(version="6")).policy
+    assert node.report(db=Measured(version="7")).policy == "base"
+
+
+async def test_a_node_with_updaters_does_not_store_a_misspelled_component(tmp_path: Path) -> None:
+    with pytest.raises(UpdateFailed, match="no updater for gatewya"):
+        await Node(tmp_path).applier.apply(configuring({"a": 1}, "gatewya"), "c1")
+
+
+async def test_a_declared_version_is_remembered_after_it_is_withdrawn(tmp_path: Path) -> None:
+    node = Node(tmp_path, "image")
+
+    await node.deliver(wanted("2", ""))
+    await node.deliver(configuring({"a": 1}, "gateway"))
+
+    assert [each.version_was_declared for each in node.report().components] == [True, False]
+
+
+async def test_only_a_configuration_from_the_desired_state_counts_as_declared(
+    tmp_path: Path,
+) -> None:
+    node = Node(tmp_path)
+
+    def is_declared(config: str) -> bool:
+        return node.report(gateway=Measured(config=config)).components[0].configuration_was_declared
+
+    await node.deliver(configuring({"a": 1}, "gateway"))
+    assert not is_declared('{"from":"image"}')
+    assert is_declared('{"a":1}')
+
+    for number in range(MAX_CONFIG_HASHES):
+        await node.deliver(configuring({"fails": number}, "gateway"))
+    assert is_declared('{"a":1}')
+
+
+def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path) -> None:
+    large = Measured(config=json.dumps({"text": "x" * MAX_STATE_BYTES}))
+
+    db, gateway = (
+        Node(tmp_path, "db").report(db=Measured(config='{"a":1}'), gateway=large).components
+    )
+
+    assert dict(db.configuration) == {"a": 1}
+    assert gateway.config_hash
+    assert not gateway.HasField("configuration")

@@ -10,6 +10,7 @@ from souverix.node.errors import StateUnavailable
 from souverix.node.storage.backlog import NUMBERING_BATCH, Backlog
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir
+from tests.components import app_state
 from tests.unit.node.made_up import NODE, database, inventory_report, state_report
 
 
@@ -22,7 +23,7 @@ def drained(kept: Backlog) -> list[tuple[int, str]]:
     """All that waits, as (number, what it says), sent and acknowledged one by one."""
     found = []
     while (report := kept.next_after(kept.acknowledged)) is not None:
-        said = report.inventory.hostname or report.actual_state.reported_version
+        said = report.inventory.hostname or app_state(report.actual_state).version
         found.append((report.sequence, said))
         assert kept.acknowledge(report.sequence) == 1
     return found

@@ -19,19 +19,17 @@ from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.clock import Clock
+from tests.components import app_state
 from tests.unit.node.command_desk import Desk
 from tests.unit.node.command_desk import desk as desk
-from tests.unit.node.made_up import NOW_US, command
+from tests.unit.node.made_up import NOW_US, command, configuring
 from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
-def apply(document: dict[str, Any] | None, name: str = "") -> nodelink_pb2.CommandFrame:
-    action = action_pb2.ResolvedConfig(config_name=name)
-    if document is not None:
-        action.document.update(document)
-        action.document.SetInParent()
+def apply(document: dict[str, Any] | None, name: str = "app") -> nodelink_pb2.CommandFrame:
+    action = action_pb2.ResolvedConfig() if document is None else configuring(document, name)
     return command("c", apply_config=action)
 
 
@@ -54,8 +52,8 @@ async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(de
     ("frame", "error"),
     [
         (apply(None), "needs a document"),
-        (apply({}, name="../passwd"), "config_name '../passwd' is not usable"),
-        (apply({}, name=".hidden"), "is not usable"),
+        (apply({}, name="../passwd"), "'../passwd' is not a valid component name"),
+        (apply({}, name=".hidden"), "is not a valid component name"),
         (apply({"a": float("nan")}), "nan is not representable"),
         (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
         (apply(nested(17)), "nests deeper"),
@@ -107,7 +105,7 @@ async def test_the_policy_a_document_comes_from_is_in_force_until_another_docume
     only = command("p", apply_config=action_pb2.ResolvedConfig(policy="night"))
     await desk.result_of(only)
     assert (desk.reported().policy, desk.reported().policy_version) == ("night", "")
-    assert desk.reported().configuration["a"] == 1
+    assert app_state(desk.reported()).configuration["a"] == 1
     assert desk.reported().HasField("last_applied_time")
 
     await desk.result_of(command("d", apply_config=apply({"a": 2}).action.apply_config))
@@ -164,10 +162,12 @@ def test_a_command_without_usable_id_is_passed_over(desk: Desk) -> None:
 
 
 async def test_a_version_needs_a_component(desk: Desk) -> None:
-    wanted = action_pb2.ResolvedConfig(target_version="2.0")
+    wanted = action_pb2.ResolvedConfig(
+        components={"app": action_pb2.ResolvedComponent(target_version="2.0")}
+    )
     result = await desk.result_of(command("c", apply_config=wanted))
     assert result.state == command_pb2.DELIVERY_STATE_FAILED
-    assert result.error_message == "this node has no component whose version could change"
+    assert result.error_message == "this node has no updater for app"
 
 
 async def test_a_step_that_takes_long_keeps_no_other_command_waiting(

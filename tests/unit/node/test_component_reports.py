@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.errors import StateUnavailable, UpdateFailed
+from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import Measured, Record, Target, Update, write_record
 from souverix.node.work.components import STEADY_S, Components, SteadyValues
@@ -25,7 +25,7 @@ def components(path: Path, **measured: Measured) -> Components:
         directory.mkdir(parents=True)
         write_record(directory, Record(measured=each))
     declared = {name: ComponentSettings(updater="files") for name in measured}
-    return Components(path, declared, "gateway")
+    return Components(path, declared)
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def _updated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
-    state = node_pb2.ActualState(reported_version="by hand")
+    state = node_pb2.ActualState()
     state.runtime.health = host
     known.describe(state)
     return state
@@ -59,21 +59,21 @@ def test_a_node_is_as_healthy_as_the_worst_of_host_and_components(
 ) -> None:
     known = components(tmp_path, gateway=Measured(version="1", health=gateway))
     state = described(known, host)
-    assert (state.runtime.health, state.reported_version) == (expected, "1")
+    assert (state.runtime.health, state.components[0].version) == (expected, "1")
 
 
 @pytest.mark.usefixtures("_updated")
-def test_the_version_of_the_node_is_that_of_its_main_component(tmp_path: Path) -> None:
-    known = components(
-        tmp_path, gateway=Measured(version="1", config="{}"), firmware=Measured(version="7")
+def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
+    gateway, modem = (
+        Measured(version="1", config='{"a":1}'),
+        Measured(version="7", config='{"b":2}'),
     )
-    known.set_target("gateway", Target(version="1", policy="p1", policy_version="3"))
-    state = described(known, OK)
-    assert (state.reported_version, state.policy, state.policy_version) == ("1", "p1", "3")
-    assert state.main_component == "gateway"
-    assert [(each.name, each.version) for each in state.components] == [
-        ("firmware", "7"),
-        ("gateway", "1"),
+
+    state = described(components(tmp_path, gateway=gateway, modem=modem), OK)
+
+    assert [(each.name, each.version, dict(each.configuration)) for each in state.components] == [
+        ("gateway", "1", {"a": 1}),
+        ("modem", "7", {"b": 2}),
     ]
 
 
@@ -87,7 +87,7 @@ def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) ->
 
 def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measured(version="1"))
-    standing = Target(version="1", policy="p1")
+    standing = Target(version="1")
     known.set_target("gateway", standing)
     assert known.persistent_target("gateway") == standing
     known.set_target("gateway", Target(version="2", command="c1", standing=standing))
@@ -118,16 +118,15 @@ async def test_an_attestation_waits_for_the_first_inspection(
     known = components(tmp_path, gateway=Measured(version="1", config="{}"))
     directory = tmp_path / "components/gateway"
     write_record(directory, Record())
-    waiting = asyncio.create_task(known.configuration())
+    waiting = asyncio.create_task(known.configurations())
     await asyncio.sleep(0)
     assert not waiting.done()
     write_record(directory, Record(measured=Measured(config="{}")))
-    assert await waiting == "{}"
+    assert await waiting == {"gateway": "{}"}
 
     monkeypatch.setattr("souverix.node.work.components.INSPECTION_WAIT_S", 0)
     write_record(directory, Record(problem="no such tool"))
-    with pytest.raises(StateUnavailable, match="component gateway: no such tool"):
-        await known.configuration()
+    assert await known.configurations() == {"gateway": None}
 
 
 def test_values_that_always_change_are_not_reported_at_each_change() -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.errors import StateUnavailable
-from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.errors import CommandRefused, StateUnavailable
+from souverix.node.storage.configuration import MAX_DOCUMENTS, ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.documents import Json, sha256_digest
@@ -21,24 +21,31 @@ def store(tmp_path: Path) -> ConfigurationStore:
     return ConfigurationStore(tmp_path / "config", kept, NODE)
 
 
-def test_nothing_is_in_force_at_first(store: ConfigurationStore) -> None:
-    assert store.in_force() is None
-
-
-def test_the_last_applied_is_in_force_and_the_others_stay(
+def test_each_component_keeps_its_document_until_it_is_removed(
     store: ConfigurationStore, tmp_path: Path
 ) -> None:
-    store.apply("night", {"a": 1.0}, NOW_US)
-    applied = store.apply("day", {"b": "ü"}, NOW_US + 1)
-    assert store.in_force() == applied
-    assert applied.digest == sha256_digest('{"b":"ü"}'.encode())
-    assert {path.name for path in (tmp_path / "config").glob("[!.]*")} == {"day.json", "night.json"}
+    sip, db = store.apply("sip", {"a": 1.0}, NOW_US), store.apply("db", {"b": "ü"}, NOW_US + 1)
+    assert {name: store.read(name) for name in store.names} == {"sip": sip, "db": db}
+    assert db.digest == sha256_digest('{"b":"ü"}'.encode())
+
+    store.remove("sip")
+
+    assert store.names == ["db"]
+    assert {path.name for path in (tmp_path / "config").iterdir()} == {"db.json", ".db.json"}
+
+
+def test_the_number_of_documents_is_limited(store: ConfigurationStore) -> None:
+    for number in range(MAX_DOCUMENTS):
+        store.apply(f"c{number}", {}, NOW_US)
+
+    store.apply("c0", {"a": 1.0}, NOW_US)
+    with pytest.raises(CommandRefused, match="remove one"):
+        store.apply("another", {}, NOW_US)
 
 
 def test_numbers_read_back_give_the_same_digest(store: ConfigurationStore) -> None:
     applied = store.apply("n", {"tiny": 1e-7, "large": 1e20, "one": 1.0}, NOW_US)
-    in_force = store.in_force()
-    assert in_force is not None
+    in_force = store.read("n")
     assert in_force.digest == applied.digest
 
 
@@ -49,7 +56,7 @@ def test_a_damaged_file_is_told_with_the_next_step(
     store.apply("n", {"a": 1.0}, NOW_US)
     (tmp_path / "config/n.json").write_text(damage)
     with pytest.raises(StateUnavailable, match="apply it again"):
-        store.in_force()
+        store.read("n")
 
 
 def secret(path: Path, text: str) -> str:
@@ -61,7 +68,7 @@ def test_only_the_file_has_a_secret_in_clear(store: ConfigurationStore, tmp_path
     declared: dict[str, Json] = {"port": 1.0, "password": secret(tmp_path, "correct horse")}
     applied = store.apply("n", declared, NOW_US)
     assert json.loads((tmp_path / "config/n.json").read_text())["password"] == "correct horse"
-    assert store.in_force() == applied
+    assert store.read("n") == applied
     assert applied.document == declared
 
 
@@ -70,11 +77,10 @@ def test_a_secret_changed_by_hand_is_another_value_and_not_shown(
 ) -> None:
     applied = store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
     (tmp_path / "config/n.json").write_text('{"password": "hunter2"}')
-    changed = store.in_force()
-    assert changed is not None
+    changed = store.read("n")
     assert changed.digest != applied.digest
     assert "hunter2" not in str(changed.document)
-    assert store.in_force() == changed, "each report says the same"
+    assert store.read("n") == changed, "each report says the same"
 
 
 def test_a_crash_between_two_configurations_shows_no_secret(
@@ -84,8 +90,7 @@ def test_a_crash_between_two_configurations_shows_no_secret(
     before = (tmp_path / "config/n.json").read_bytes()
     store.apply("n", {"password": secret(tmp_path, "hunter2"), "port": 1.0}, NOW_US)
     (tmp_path / "config/n.json").write_bytes(before)
-    found = store.in_force()
-    assert found is not None
+    found = store.read("n")
     assert "correct horse" not in str(found.document)
 
 
@@ -93,11 +98,10 @@ def test_what_was_secret_once_is_shown_only_as_declared(
     store: ConfigurationStore, tmp_path: Path
 ) -> None:
     store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
-    applied = store.apply("m", {"password": "none"}, NOW_US)
-    assert store.in_force() == applied
-    (tmp_path / "config/m.json").write_text('{"password": "correct horse"}')
-    found = store.in_force()
-    assert found is not None
+    applied = store.apply("n", {"password": "none"}, NOW_US)
+    assert store.read("n") == applied
+    (tmp_path / "config/n.json").write_text('{"password": "correct horse"}')
+    found = store.read("n")
     assert "correct horse" not in str(found.document)
 
 
@@ -110,4 +114,4 @@ def test_a_secret_for_another_key_is_refused_with_the_next_step(
     NodeSecrets(tmp_path).read_or_make_key()
     with pytest.raises(StateUnavailable, match=r"password was encrypted for key .* set it again"):
         store.apply("n", {"password": lost}, NOW_US)
-    assert store.in_force() == applied
+    assert store.read("n") == applied

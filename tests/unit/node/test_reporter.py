@@ -69,11 +69,11 @@ class Reporting:
             self.identity,
             self.backlog,
             ConfigurationStore(self.path / "config", self.store, NODE),
-            software_version="",
+            unmanaged_versions={},
             clock=self.clock.clock(),
             chance=lambda: 0.5,
             on_append=lambda: None,
-            components=Components(self.path, {}, ""),
+            components=Components(self.path, {}),
             max_report_age_s=DAY_S,
             describe=lambda state: state.MergeFrom(self.state),
         )

@@ -101,3 +101,11 @@ def test_wrong_values_are_refused(wrong: dict[str, Any]) -> None:
     [setting] = wrong
     with pytest.raises(SettingsInvalid, match=rf"^{setting}.* must be "):
         loaded(**{"controllers": ["localhost:1"], **wrong})
+
+
+def test_a_component_with_an_updater_cannot_be_declared_as_unmanaged(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text('component_type = "sip"\ncomponents.sip.updater = "files"\n')
+
+    with pytest.raises(SettingsInvalid, match="sip has one"):
+        load_settings(file, {})

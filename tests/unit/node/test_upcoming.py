@@ -18,13 +18,13 @@ def digest(version: int) -> str:
     return f"sha256:{version:064x}"
 
 
-def frame(version: int, name: str = "") -> action_pb2.ResolvedConfig:
+def frame(version: int) -> action_pb2.ResolvedConfig:
     part = action_pb2.ResolvedComponent(target_version=str(version), payload_digest=digest(version))
-    return action_pb2.ResolvedConfig(components={name: part})
+    return action_pb2.ResolvedConfig(components={"app": part})
 
 
 async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> None:
-    components = Components(tmp_path, {"app": ComponentSettings(updater="files")}, "")
+    components = Components(tmp_path, {"app": ComponentSettings(updater="files")})
     directory, stop, arrived = components.payloads("app"), asyncio.Event(), asyncio.Event()
     directory.mkdir(parents=True)
     running: list[str] = []
@@ -54,6 +54,6 @@ async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> No
         await until(lambda: held() == {1, 2})
         components.remove_old_payloads("app", components.target("app"))
         assert held() == {1, 2}
-        upcoming.receive(frame(3, "app"))
+        upcoming.receive(frame(3))
         await until(lambda: held() == {1, 3})
         stop.set()

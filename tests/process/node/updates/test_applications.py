@@ -38,6 +38,7 @@ from souverix.trust.secret_values import encrypted
 from tests.process.secret_search import files_with
 from tests.signers import Signer, pins
 from tests.tar_releases import application
+from tests.unit.node.updates.soaking_node import HOOK
 from tools.lab.swtpm import Swtpm
 
 OWNER = Signer("owner")
@@ -228,8 +229,7 @@ def test_agent_and_service_take_only_few_applications_and_none_of_the_owners(nod
 
 def test_a_version_alone_adds_nothing_and_a_wrong_updater_keeps_no_version_off(node: Node) -> None:
     node.follow(node.release("1"))
-    agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, "", ["files"])
-    assert agent.main == "own"
+    agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, ["files"])
     for name in ("own", "web"):
         assert agent.followed(name, Target(version="2", updater="systemd")) == Target(version="2")
     node.follow(Target(updater=REMOVED))
@@ -302,3 +302,24 @@ def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
     assert not files_with(node.path, "open-sesame-now")
     assert node.follow(Target(updater=REMOVED)).state is State.SUCCEEDED
     assert not files_with(tmpfs_path, "open-sesame-now")
+
+
+def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> None:
+    release = node.path / "release"
+    release.mkdir()
+    (release / "souverix.toml").write_text(
+        'component = "web"\nupdater = "files"\nbefore_change = "hook"'
+    )
+    (release / "hook").write_text(HOOK)
+    (release / "hook").chmod(0o755)
+    archive = Path(shutil.make_archive(str(release), "tar", release))
+    assert node.follow(node.release("1", archive.read_bytes())).state is State.SUCCEEDED
+    (node.apps / "web/busy").touch()
+
+    write_record(node.shared("web"), target := node.release("2"))
+    for _ in range(5):
+        node.step()
+
+    assert node.components["web"].record.updates[0].reason == "web says not now: a call is on"
+    (node.apps / "web/busy").unlink()
+    assert node.follow(target).state is State.SUCCEEDED

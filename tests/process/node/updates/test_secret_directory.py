@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 import pytest
 
-from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.configuration import ConfigurationStore
@@ -26,12 +25,11 @@ from souverix.node.updates.work_directory import WorkDirectory
 from souverix.node.work.components import Components
 from souverix.node.work.sent_secrets import SentSecrets
 from souverix.tpm.keys import NodeKeys, TpmKey
-from souverix.trust.documents import struct_of
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, encrypted, id_of
 from tests.process.secret_search import files_with
-from tests.unit.node.made_up import NODE, database
+from tests.unit.node.made_up import NODE, configuring, database
 from tests.unit.node.updates.soaking_node import SOAK_S
 from tests.unit.node.updates.templated_node import Host, config
 from tools.lab.swtpm import Swtpm
@@ -49,12 +47,12 @@ class Box(Host):
         self.store = ConfigurationStore(path / "config", kept, NODE)
 
     def agent(self) -> SentSecrets:
-        components, keys = Components(self.path, {}, ""), cast("Credentials", self)
+        components, keys = Components(self.path, {}), cast("Credentials", self)
         return SentSecrets(self.store, components, lambda: keys, self.secrets_directory)
 
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
-        agent, request = self.agent(), ResolvedConfig(document=struct_of(json.loads(declared)))
+        agent, request = self.agent(), configuring(json.loads(declared))
         request.secrets[id_of(OF_DOMAIN)] = self.encrypted(value)
         asyncio.run(agent.take(request))
         return agent.why_missing(declared)
@@ -139,7 +137,11 @@ def test_a_move_overwrites_the_copies_on_the_disk_and_changes_nothing_in_force(b
     box.boot()
     box.run_for(2)
     assert not box.send(declared)
-    assert (box.measured, box.states(), box.store.in_force()) == (before, [State.SUCCEEDED], stored)
+    assert (box.measured, box.states(), box.store.read("default")) == (
+        before,
+        [State.SUCCEEDED],
+        stored,
+    )
     assert box.files() == {"app.conf": f"port {SECRET}\n"}
 
 
@@ -161,9 +163,9 @@ def test_after_a_clear_the_secrets_of_a_domain_come_again_and_the_own_are_lost(b
     assert len(box.restarts) == 2
 
     assert box.send(own).endswith("set it again")
-    assert not box.store.has("default", own.encode())
+    assert not box.store.config_hash("default")
     with pytest.raises(StateUnavailable, match="lost when its TPM was cleared or replaced"):
-        box.store.in_force()
+        box.store.read("default")
 
 
 def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
@@ -227,7 +229,7 @@ def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> 
 
 def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
     asked, answers, agent = threading.Event(), threading.Event(), box.agent()
-    request = ResolvedConfig(document=struct_of({"port": box.encrypted(SECRET)}))
+    request = configuring({"port": box.encrypted(SECRET)})
 
     def silent(*_: object) -> None:
         asked.set()

@@ -33,7 +33,7 @@ async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_ta
     modem.target_version = "2"
     modem.payload_digest = store_archive(node.components.payloads("modem"), "new")
     request.terms.attempt, request.terms.soak_time.seconds = "a", 600
-    request.terms.components.extend(["modem", "absent", ""])
+    request.terms.components.extend(["modem", "absent", "gateway"])
 
     def reported() -> set[tuple[int, str]]:
         node.components.describe(state := node_pb2.ActualState())

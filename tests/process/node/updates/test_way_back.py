@@ -186,3 +186,16 @@ def test_a_group_that_has_begun_ends_together_despite_restarts(tmp_path: Path, e
         node.run_until(lambda: [node.states(name) for name in GROUP] != states)
     order = [*dict.fromkeys(node.restarts)]
     assert order == ["modem 2", "app 2", *["app 1", "modem 1"] * len(files)]
+
+
+def test_a_downgrade_of_the_machine_image_waits_until_its_mark_is_cleared(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    older = node.release("0.9")
+
+    node.want(replace(older, config="{}", irreversible_versions={"1": "new schema"}))
+    node.run_for(40)
+
+    assert (node.states(), node.restarts) == ([State.FAILED], [])
+    assert node.reason() == "there is no way back from 1: new schema"
+    node.want(replace(older, config="{}"))
+    node.reach(State.SOAKING, State.FAILED)

@@ -72,20 +72,26 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: 
     agent = ScriptedAgent(served)
     await agent.greet()
     forged = action_pb2.ResolvedConfig(
-        document={"port": 5060},
-        release={"digest": "forged"},
+        is_desired_state=True,
         terms={"attempt": "forged"},
         labels={"values": {"site": "forged"}},
         secrets={"id": "forged"},
         withheld_secrets={"id": "forged"},
-        components={"modem": action_pb2.ResolvedComponent(release={"digest": "forged"})},
+        components={
+            "modem": action_pb2.ResolvedComponent(
+                document={"port": 5060},
+                irreversible_versions={"1": "forged"},
+                release={"digest": "forged"},
+            )
+        },
     )
     apply = command_pb2.ApplyConfig.FromString(forged.SerializeToString())
 
     await issue(served, "n1", action=command_pb2.Action(apply_config=apply))
 
     received = (await agent.hear("command")).command.action.apply_config
-    assert received.document == forged.document
+    assert received.components["modem"].document == forged.components["modem"].document
+    assert not received.is_desired_state
     assert b"forged" not in received.SerializeToString()
 
 
@@ -112,7 +118,9 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(
     await served.submit(declare)
     agent = ScriptedAgent(served)
     await agent.greet()
-    apply = command_pb2.ApplyConfig(document=Struct())
+    apply = command_pb2.ApplyConfig(
+        components={"app": command_pb2.ApplyComponent(document=Struct())}
+    )
     action = command_pb2.Action(apply_config=apply)
     waiting = await issue(served, "n1", action=action)
     await until(lambda: served.body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
@@ -232,8 +240,12 @@ async def test_validate_only_checks_and_writes_nothing(served: Controller) -> No
 
 async def test_bad_commands_are_refused_with_their_cause(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
-    big = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=Struct()))
-    big.apply_config.document.update({"x": "y" * MAX_ACTION_BYTES})
+    big = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(
+            components={"app": command_pb2.ApplyComponent(document=Struct())}
+        )
+    )
+    big.apply_config.components["app"].document.update({"x": "y" * MAX_ACTION_BYTES})
     bad = grpc.StatusCode.INVALID_ARGUMENT
     for request, expected, cause in (
         (asking(), bad, "exactly one of nodes and domain"),
@@ -388,7 +400,11 @@ async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Contro
     await served.submit(
         lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test")
     )
-    apply = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=Struct()))
+    apply = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(
+            components={"app": command_pb2.ApplyComponent(document=Struct())}
+        )
+    )
     refused = await issue(served, "n1", action=apply)
     delivery = await reached(served, refused.name, REJECTED)
     assert delivery.reason == "NODE_ISOLATED"
@@ -401,7 +417,9 @@ async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
     served: Controller,
 ) -> None:
     await served.create_node("n2")
-    apply = command_pb2.ApplyConfig(document=Struct(), target_version="6.6")
+    apply = command_pb2.ApplyConfig(
+        components={"app": command_pb2.ApplyComponent(document=Struct(), target_version="6.6")}
+    )
     waiting = await issue(served, "n2", action=command_pb2.Action(apply_config=apply))
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await served.submit(

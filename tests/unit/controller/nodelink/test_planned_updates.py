@@ -34,7 +34,7 @@ from tools.lab.waiting import until
 
 
 async def declare_artifact(
-    controller: Controller, version: str, digest: bytes, component: str = "gateway"
+    controller: Controller, version: str, digest: bytes, component: str = "app"
 ) -> None:
     """Declares a version with which the register "program" has another value."""
     spec = artifact_pb2.ArtifactSpec(component=component, version=version)
@@ -42,7 +42,6 @@ async def declare_artifact(
     spec.measurements.registers.add(register="program", value=value)
     existence = facts_pb2.Existence(exists=True)
     await write(controller, f"artifacts/v{version[0]}", existence=existence, artifact=spec)
-    await write(controller, "nodes/n1", node_spec=node_pb2.NodeSpec(component_type="gateway"))
 
 
 def baseline(controller: Controller) -> attestation_pb2.AttestationBaseline:
@@ -82,7 +81,7 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
         for item in served.replica.state.audits
         if (record := item.write.body()).action == "node.attest"
     ]
-    assert "the update to version 2.0 has changed program, as stated by domains/" in message
+    assert "the update of app to version 2.0 has changed program, as stated by domains/" in message
     await attest(served, agent, SOUND)
     assert state_of(served) == FAILED
 
@@ -135,7 +134,9 @@ async def test_a_configuration_is_noted_before_its_command_is_sent(served: Contr
     await agent.greet()
     document = Struct()
     document.update({"mode": "strict"})
-    apply = command_pb2.ApplyConfig(document=document)
+    apply = command_pb2.ApplyConfig(
+        components={"app": command_pb2.ApplyComponent(document=document)}
+    )
     await issue(served, "n1", action=command_pb2.Action(apply_config=apply))
     await agent.hear("command")
     (update,) = baseline(served).updates

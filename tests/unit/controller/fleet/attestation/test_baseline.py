@@ -17,9 +17,8 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.policy import accepted, appraise
 from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.attestation.states import Evidence
-from souverix.trust.agent_proofs import extended
+from souverix.trust.agent_proofs import NOT_INSPECTED, extended
 from souverix.v1 import node_pb2
-from tests.components import app, running_app
 from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
 
 PINNED = expected("agent.program", "configuration", "files")
@@ -33,15 +32,18 @@ class Host(NamedTuple):
     beside: int = 1
     program: int = 1
     config: int = 1
+    #: The configuration digest of a second component. Empty: it has none.
+    db: str = ""
 
     def says(self) -> Measurements:
         files = [(BESIDE, value(self.beside)), (GATEWAY, value(self.gateway))]
+        configs = ({"db": self.db} if self.db else {}) | {"gateway": value(self.config)}
         registers = {
             "agent.program": value(self.program),
-            "components": app(configuration=configuration_value(value(self.config))),
+            "configuration": configuration_value(configs),
             "files": digest_text(extended(bytes.fromhex(d[7:]) for _, d in files)),
         }
-        parts = {"files": files}
+        parts = {"files": files, "configuration": [*configs.items()]}
         return Measurements(
             registers, "ed25519", KEY, "run-1", NOW_MS, lambda name: parts.get(name, [])
         )
@@ -49,15 +51,14 @@ class Host(NamedTuple):
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
     """An update to a version, which brings the gateway with the same number, or to a configuration."""
-    made = Update()
+    made = Update(component="gateway")
     if version:
         made.version = f"{version}.0"
         made.measurements.files.add(name=GATEWAY, digest=value(version))
         made.measurements.files.add(name="/not/measured/here", digest=value(9))
     if config:
         made.config_hash = value(config)
-        register = configuration_value(value(config))
-        made.measurements.registers.add(register="configuration", value=register)
+        made.measurements.registers.add(register="configuration", value=value(config))
     if program:
         made.measurements.registers.add(register="agent.program", value=value(program))
     return made
@@ -65,8 +66,10 @@ def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
     """What a node reports with a version, to which it was updated from the one before."""
-    state = node_pb2.ActualState(components=running_app(f"{version}.0"), config_hash=value(config))
-    state.components.add(name="gateway").updates.add(
+    state = node_pb2.ActualState()
+    state.components.add(
+        name="gateway", version=f"{version}.0", config_hash=value(config)
+    ).updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"
     )
     return state
@@ -136,7 +139,7 @@ def test_an_installed_update_is_over() -> None:
 
 
 def test_what_an_artifact_states_late_counts_until_the_update_is_accepted() -> None:
-    silent = Update(version="2.0")
+    silent = Update(component="gateway", version="2.0")
     first = with_planned(first_baseline(), update(3))
     baseline = with_planned(with_planned(first, silent), V2)
     assert baseline.updates == (update(3), V2)
@@ -144,7 +147,7 @@ def test_what_an_artifact_states_late_counts_until_the_update_is_accepted() -> N
 
 def test_an_update_that_changes_no_measurement_is_not_noted() -> None:
     baseline = first_baseline()
-    assert with_planned(baseline, Update(version="2.0")) is baseline
+    assert with_planned(baseline, Update(component="gateway", version="2.0")) is baseline
     assert with_planned(with_planned(baseline, V2), Update()).updates == (V2,)
 
 
@@ -175,7 +178,7 @@ def test_the_version_before_is_known_though_no_artifact_states_it(
     # Another configuration does not change which version is the one before.
     baseline = with_planned(baseline, update(config=3))
     baseline = with_installed(baseline, reports(2, 3), NOW_MS)
-    baseline = with_planned(baseline, Update(version=back_to))
+    baseline = with_planned(baseline, Update(component="gateway", version=back_to))
     verdict = appraise(Host(config=3).says(), PINNED, baseline)
     assert (verdict.evidence is Evidence.HOLDS) == holds
 
@@ -183,7 +186,7 @@ def test_the_version_before_is_known_though_no_artifact_states_it(
 def test_a_version_without_a_statement_of_its_own_is_not_known() -> None:
     baseline = with_planned(with_planned(first_baseline(), V2), V3)
     baseline = with_installed(baseline, reports(3), NOW_MS)
-    baseline = with_planned(baseline, Update(version="2.0"))
+    baseline = with_planned(baseline, Update(component="gateway", version="2.0"))
     assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
 
 
@@ -207,5 +210,47 @@ def test_components_are_updated_and_accepted_separately() -> None:
     )
     baseline = with_installed(baseline, both, NOW_MS)
     assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not Evidence.HOLDS
-    back = with_planned(with_planned(baseline, Update(version="1.0")), beside(3))
+    back = with_planned(
+        with_planned(baseline, Update(component="gateway", version="1.0")), beside(3)
+    )
     assert appraise(Host(1, 2).says(), PINNED, back).evidence is Evidence.HOLDS
+
+
+def test_the_configuration_of_every_component_is_attested_until_its_removal() -> None:
+    def holds(host: Host) -> bool:
+        return appraise(host.says(), PINNED, baseline).evidence is Evidence.HOLDS
+
+    baseline = first_baseline()
+    assert not holds(Host(db=value(5)))
+
+    added, reported = update(config=5), reports(1)
+    added.component = "db"
+    baseline = with_planned(baseline, added)
+    assert holds(Host(db=value(5)))
+    assert not holds(Host(config=5)), "the update is for another component"
+
+    reported.components.add(name="db", config_hash=value(5))
+    baseline = with_installed(baseline, reported, NOW_MS)
+    assert [holds(Host(db=each)) for each in (value(5), value(6), "")] == [True, False, False]
+
+    removal = Update(component="db", is_removal=True)
+    removal.measurements.registers.add(register="configuration")
+    baseline = with_planned(baseline, removal)
+    assert holds(Host())
+    baseline = with_installed(baseline, AT_1, NOW_MS)
+    assert [holds(Host(db=each)) for each in (value(5), "")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("host", "evidence"),
+    [
+        (Host(), Evidence.SILENT),
+        (Host(config=2), Evidence.CONTRADICTS),
+        (Host(program=2), Evidence.CONTRADICTS),
+    ],
+)
+def test_an_uninspected_component_proves_nothing_and_hides_nothing(
+    host: Host, evidence: Evidence
+) -> None:
+    statement = host._replace(db=digest_text(NOT_INSPECTED)).says()
+    assert appraise(statement, PINNED, first_baseline()).evidence is evidence

@@ -130,7 +130,11 @@ def test_every_domain_gets_its_own_targets_and_the_count_of_all() -> None:
 def test_a_command_that_would_not_fit_into_a_commit_is_refused() -> None:
     document = Struct()
     document.update({"x": "y" * 60_000})
-    action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=document))
+    action = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(
+            components={"app": command_pb2.ApplyComponent(document=document)}
+        )
+    )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="in parts"):
         facts_of(asking(action=action), "c1", many, "me", START_MS)
