@@ -8,7 +8,7 @@ from souverix.cli import options
 from souverix.cli.output.times import seconds_of
 from souverix.cli.session import Session
 from souverix.client.rollouts import describe_update, vulnerability_lines
-from souverix.formatting import counted, format_duration
+from souverix.formatting import counted, format_whole_duration
 from souverix.v1 import plan_pb2, policy_pb2
 
 #: Maximum number of domains in a printed plan. JSON and YAML contain all of them.
@@ -70,7 +70,7 @@ def _rollout_lines(plan: plan_pb2.RolloutPlan) -> Iterator[str]:
         yield "plan: updates no node"
         return
     nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
-    yield f"plan: updates {nodes} in about {format_duration(seconds_of(plan.estimated_duration))}"
+    yield f"plan: updates {nodes} in about {format_whole_duration(seconds_of(plan.estimated_duration))}"
     for number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {number}{name}: {_describe_nodes(wave)}"
