@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, subject_check
+from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import is_retired
-from controller.fleet.rollout.runs import run_of
-from federation.events.aspects import ROLLOUT_RUN
+from controller.fleet.facts import exists, is_retired, state_of
+from controller.fleet.rollout.runs import Run, run_of, runs_in
+from federation.state.applied import Applied
 from souverix.v1 import attention_pb2
 
 ROLLOUT_HELD = AttentionKind(
@@ -19,30 +21,45 @@ ROLLOUT_HELD = AttentionKind(
 )
 
 
-@subject_check("runs")
-def check_rollout(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Finds a rollout whose owner has recorded that it cannot proceed without a user."""
-    facts, run = context.facts, run_of(domain, subject)
-    if run is None or not run.is_owner or is_retired(facts, domain):
-        return CheckResult()
-    record = ROLLOUT_RUN.read(facts, domain, subject)
-    if record is None or not record.is_stalled:
-        return CheckResult()
-    has_failures = any(wave.failed or wave.stuck or wave.silent for wave in record.waves)
-    verb = "explain" if has_failures else "status"
-    condition = Condition(
-        ROLLOUT_HELD,
-        domain,
-        run.subject,
-        Severity.MEDIUM,
-        record.state_time.ToMilliseconds(),
-        f"the rollout does not continue: {record.reason}",
-        f"souverixctl rollout {verb} {domain}/{run.id}{' --job' if run.is_job else ''}",
-    )
-    return CheckResult((condition,))
+class StalledRollouts(Tracker):
+    """Finds rollouts that cannot proceed without a user. A source is the name of a policy or job."""
 
+    def touched(self, applied: Applied) -> Iterator[str]:
+        """See `Tracker.touched`."""
+        for domain, subject, _ in applied.except_nodes():
+            run = (
+                Run(domain, domain, subject)
+                if subject.startswith("jobs/")
+                else run_of(domain, subject)
+            )
+            if run is not None and run.is_owner:
+                yield run.name
 
-@subject_check("jobruns")
-def check_job(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Like `check_rollout`, for a job."""
-    return check_rollout.evaluate(context, domain, subject)
+    def everything(self) -> list[str]:
+        """See `Tracker.everything`."""
+        state = state_of(self.facts)
+        return [
+            run.name
+            for domain in state.authority.records
+            for run in runs_in(state, domain)
+            if run.is_owner
+        ]
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """See `Tracker.evaluate`."""
+        _, domain, subject = source.split("/", 2)
+        facts, run = context.facts, Run(domain, domain, subject)
+        record = run.key_in(domain).read(facts)
+        is_gone = is_retired(facts, domain) or (run.is_job and not exists(facts, domain, subject))
+        if record is None or not record.is_stalled or is_gone:
+            return CheckResult()
+        condition = Condition(
+            ROLLOUT_HELD,
+            domain,
+            subject,
+            Severity.MEDIUM,
+            record.state_time.ToMilliseconds(),
+            f"the rollout does not continue: {record.reason}",
+            f"souverixctl rollout status {domain}/{run.id}{' --job' if run.is_job else ''}",
+        )
+        return CheckResult((condition,))

@@ -12,10 +12,11 @@ import pytest
 
 from controller.features.rollouts.engine import Engine
 from controller.fleet.rollout.runs import Run
-from souverix.v1 import attention_pb2, domain_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import attention_pb2, domain_pb2, job_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
+    JOB,
     NAME,
     PAUSED,
     RUNNING,
@@ -24,6 +25,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     explained,
     fall_back,
     start,
+    start_job,
     until_shown,
     update,
     updating,
@@ -87,21 +89,30 @@ async def test_an_explanation_shows_problems_first_and_counts_the_rest(
     assert told.node_count == 4
 
 
+async def is_held(controller: Controller) -> bool:
+    await controller.clock.advance(seconds=10)
+    reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+    return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_HELD for each in reply.items)
+
+
+async def test_a_stalled_job_needs_attention_until_it_is_deleted(controller: Controller) -> None:
+    await add_nodes(controller, "n1", is_live=False)
+    await start_job(controller)
+    assert await is_held(controller)
+    await controller.stub.DeleteJob(job_pb2.DeleteJobRequest(name=JOB))
+    assert not await is_held(controller)
+
+
 async def test_a_failure_needs_attention_until_the_rollout_is_retried(
     controller: Controller,
 ) -> None:
-    async def is_held() -> bool:
-        await controller.clock.advance(seconds=10)
-        reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
-        return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_HELD for each in reply.items)
-
     await add_nodes(controller, "n1")
     await start(controller)
-    assert not await is_held()
+    assert not await is_held(controller)
     await fall_back(controller, "n1")
-    assert await is_held()
+    assert await is_held(controller)
     await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
-    assert not await is_held()
+    assert not await is_held(controller)
 
 
 async def test_a_deletion_is_watched_to_its_end_and_then_leaves_the_list(

@@ -11,10 +11,10 @@ import pytest
 
 from souverix.client.rollouts import nodes_in
 from souverix.v1 import rollout_pb2
+from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
-    V2,
     add_node,
     control,
     serving_people,
@@ -23,7 +23,7 @@ from tests.unit.controller.features.rollouts.two_people import (
 )
 from tests.unit.controller.harness import Controller
 
-WHOLE, SHARE = "domains/region/rollouts/r1", "domains/zone/rollouts/region.r1"
+WHOLE, SHARE = "domains/region/policies/r1", "domains/zone/policies/region.r1"
 
 
 @pytest.fixture
@@ -31,8 +31,8 @@ async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as served:
         for node, domain in (("n1", "zone"), ("n2", "zone"), ("foreign", "region")):
             await add_node(served, node, domain)
-        await start(served, ADMIN, f"{WHOLE}-elsewhere", target=V2, node_filter="id = none")
-        await start(served, ADMIN, WHOLE, target=V2, node_filter="id != foreign-2")
+        await start(served, ADMIN, f"{WHOLE}-elsewhere", tags=["none"])
+        await start(served, ADMIN, WHOLE, strategy={"condition": "id != foreign-2"})
         await until_shown(served, lambda each: sum(w.updating for w in each.waves) == 3, WHOLE)
         yield served
 
@@ -64,7 +64,7 @@ async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -
     for name, code in (
         (WHOLE, "PERMISSION_DENIED"),
         (f"{SHARE}-elsewhere", "NOT_FOUND"),
-        ("domains/other/rollouts/region.r1", "NOT_FOUND"),
+        ("domains/other/policies/region.r1", "NOT_FOUND"),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=code):
             await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ALICE)
@@ -73,9 +73,9 @@ async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -
 
 
 async def test_running_rollouts_come_before_paused_and_ended_ones(served: Controller) -> None:
-    aborted, paused = "domains/zone/rollouts/a", "domains/zone/rollouts/b"
+    aborted, paused = "domains/zone/policies/a", "domains/zone/policies/b"
     for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
-        await start(served, name=name, target=V2, node_filter="id = none")
+        await start(served, name=name, components=app("3.0"))
         await control(served, action, ALICE, name)
         await until_shown(served, lambda each: each.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
     request = rollout_pb2.ListRolloutsRequest(domain="zone", include_shares=True, active_first=True)
