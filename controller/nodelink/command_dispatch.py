@@ -181,7 +181,7 @@ class Dispatcher:
             self._is_returning,
             self._may_change,
             has_recovered=self._knows_past,
-            admits=lambda command, node: self._desired.admits(command.domain, node, command.action),
+            admits=lambda command: self._desired.admits(command.domain, command.action),
         )
         effects: list[Effect] = []
         commands = [(w.stamp, key) for key, w in _commands_of(state, self._domains)]

@@ -18,7 +18,7 @@ from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, 
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
 from controller.fleet.assignment.rules import choose, id_of
-from controller.fleet.assignment.states import BROKEN, UNAVAILABLE, UNSUCCESSFUL, State
+from controller.fleet.assignment.states import BROKEN, NO_VERDICT, UNAVAILABLE, UNSUCCESSFUL, State
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.revisions.history import PolicyHistory
@@ -338,7 +338,7 @@ def _policy_class(
 def _holding_class(standing: Standing | None, step: Step, target: str) -> NodeClass:
     """Classifies a node that needs no further step. Only a step to the target counts as a success or a failure."""
     has_slot = step.state in UNAVAILABLE
-    if step.state and step.revision == target and step.state != State.INCONCLUSIVE.value:
+    if step.state and step.revision == target and step.state not in NO_VERDICT:
         return _started_class(step)
     if step.state in step_states.IN_PROGRESS:
         return _started_class(step)

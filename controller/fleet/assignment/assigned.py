@@ -19,7 +19,7 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.report import Report, report_of
 from controller.fleet.assignment.rules import id_of
-from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL
+from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, State
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -284,12 +284,14 @@ class AssignedNode:
         return uncovered_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
 
     def failed_components(self) -> dict[str, str]:
-        """Returns the components that have not recovered from a failed step, each with the policy of that step."""
-        failed = {}
+        """Returns the components that have not recovered from a failed step, each with the policy at fault, if any."""
+        failed: dict[str, str] = {}
         for step in self.record.steps:
             names = [each.name for each in step.components]
             if step.state in BROKEN:
                 failed |= dict.fromkeys(names, step.source)
+            elif step.state == State.EXCUSED.value:
+                failed = dict.fromkeys(names, "") | failed
             elif step.state in UNSUCCESSFUL:
                 expected = self.expected(self.rendered, names)
                 failed |= {each.name: step.source for each in expected if not self.runs(each)}

@@ -82,7 +82,7 @@ def limits_for(step: Step, assignments: Assignments) -> Limits:
 
 def _is_active(step: Step, assignments: Assignments) -> bool:
     """Returns whether a step can still change. After a rollout's last wave, a new failure is only a health alert."""
-    if step.state in UNAVAILABLE:
+    if step.state in UNAVAILABLE or step.state == State.EXCUSED.value:
         return True
     is_success = step.state == State.SUCCEEDED.value
     if step.HasField("expire_time"):
@@ -109,7 +109,7 @@ class _Follower:
         for step in record.steps:
             if not _is_active(step, self._node.assignments):
                 continue
-            if step.state == State.FAILED.value:
+            if step.state in (State.FAILED.value, State.EXCUSED.value):
                 self._advance(step, self._observe_failed(step))
             elif step.has_succeeded:
                 self._advance(step, self._observe_succeeded(step))

@@ -23,6 +23,7 @@ class State(enum.IntEnum):
     STUCK = 6
     DRIFTED = 7
     INCONCLUSIVE = 8
+    EXCUSED = 9
 
 
 class Observation(enum.Enum):
@@ -47,6 +48,7 @@ _REPAIRED = Transition(State.SOAKING, "the node was repaired or reconnected late
 _RECOVERED = Transition(State.SUCCEEDED, "the node had already completed its soak time")
 _FAILED = Transition(State.FAILED, "the pin stays, and only a retry repeats the update")
 _INCONCLUSIVE = Transition(State.INCONCLUSIVE, "the result says nothing about the revision")
+_EXCUSED = Transition(State.EXCUSED, "the failure does not count against the revision")
 _DRIFTED = Transition(State.DRIFTED, "the pin stays, so the difference is drift")
 _STUCK = Transition(State.STUCK, "the node holds a slot until it is healthy")
 _SILENT = Transition(State.SILENT, "the node may be down, so it keeps its slot")
@@ -55,7 +57,7 @@ TRANSITIONS: Final[Transitions[State, Observation]] = {
     (State.UPDATING, Observation.TARGET_RUNNING): _SOAKING,
     (State.UPDATING, Observation.FELL_BACK): _FAILED,
     (State.UPDATING, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.UPDATING, Observation.ALREADY_FAILED): _INCONCLUSIVE,
+    (State.UPDATING, Observation.ALREADY_FAILED): _EXCUSED,
     (State.UPDATING, Observation.DONE): _SOAKING,
     (State.UPDATING, Observation.NOT_DONE): _FAILED,
     (State.UPDATING, Observation.RESULT_LOST): _FAILED,
@@ -64,17 +66,18 @@ TRANSITIONS: Final[Transitions[State, Observation]] = {
     (State.SOAKING, Observation.SOAKED): Transition(State.SUCCEEDED, "the slot is released"),
     (State.SOAKING, Observation.FELL_BACK): _FAILED,
     (State.SOAKING, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.SOAKING, Observation.ALREADY_FAILED): _INCONCLUSIVE,
+    (State.SOAKING, Observation.ALREADY_FAILED): _EXCUSED,
     (State.SOAKING, Observation.UNHEALTHY): _STUCK,
     (State.SOAKING, Observation.OVERDUE): _SILENT,
     (State.SUCCEEDED, Observation.OVERRIDDEN): _INCONCLUSIVE,
     (State.SUCCEEDED, Observation.UNHEALTHY): _STUCK,
     (State.SUCCEEDED, Observation.TARGET_LOST): _DRIFTED,
+    (State.EXCUSED, Observation.RECOVERED): _INCONCLUSIVE,
     (State.FAILED, Observation.RECOVERED): _INCONCLUSIVE,
     (State.SILENT, Observation.TARGET_RUNNING): _REPAIRED,
     (State.SILENT, Observation.FELL_BACK): _FAILED,
     (State.SILENT, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.SILENT, Observation.ALREADY_FAILED): _INCONCLUSIVE,
+    (State.SILENT, Observation.ALREADY_FAILED): _EXCUSED,
     (State.SILENT, Observation.DONE): _REPAIRED,
     (State.SILENT, Observation.NOT_DONE): _FAILED,
     (State.SILENT, Observation.RESULT_LOST): _FAILED,
@@ -82,7 +85,7 @@ TRANSITIONS: Final[Transitions[State, Observation]] = {
     (State.STUCK, Observation.TARGET_RUNNING): _REPAIRED,
     (State.STUCK, Observation.FELL_BACK): _FAILED,
     (State.STUCK, Observation.OVERRIDDEN): _INCONCLUSIVE,
-    (State.STUCK, Observation.ALREADY_FAILED): _INCONCLUSIVE,
+    (State.STUCK, Observation.ALREADY_FAILED): _EXCUSED,
     (State.STUCK, Observation.DONE): _REPAIRED,
     (State.STUCK, Observation.NOT_DONE): _FAILED,
     (State.STUCK, Observation.RESULT_LOST): _FAILED,
@@ -104,3 +107,6 @@ UNAVAILABLE: Final = IN_PROGRESS | BROKEN
 
 #: States that count as a failure.
 UNSUCCESSFUL: Final[frozenset[int]] = frozenset({State.FAILED, State.STUCK, State.DRIFTED})
+
+#: Final states that count as neither a success nor a failure.
+NO_VERDICT: Final[frozenset[int]] = frozenset({State.INCONCLUSIVE, State.EXCUSED})

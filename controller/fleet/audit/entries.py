@@ -40,8 +40,6 @@ _FIELD: Final = re.compile(r"\w*\.?\w*")
 #: Bookkeeping, and what nodes report. Entries travel up whatever a domain's data policy says, so they hold no reports.
 NOT_SHOWN: Final = frozenset(
     {
-        aspects.DESIRED_STATE_RANKS,
-        aspects.POLICY_RANKS,
         aspects.NODE_ASSIGNMENT,
         aspects.POLICY_HISTORY,
         aspects.POLICY_REVISION,

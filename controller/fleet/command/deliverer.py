@@ -114,7 +114,7 @@ class Deliverer:
     it never was; for commands older than that, the record of a dispatch may be lost. `takes` tells whether a new
     command may be sent to a node, given the domain, the node and the kind of action. `is_returning` tells whether a
     node has a link that is locked until its backlog is reconciled. `admits` tells whether the admission policy admits
-    the software that a command names for a node.
+    the software that a command names.
 
     `has_recovered` is False while lost events may still come back to a log that was set back. Until then only a node's
     answer ends a delivery. When this changes, a new deliverer must be created.
@@ -130,7 +130,7 @@ class Deliverer:
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         *,
         has_recovered: bool = True,
-        admits: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
+        admits: Callable[[CommandForNodes], bool] = lambda command: True,
     ) -> None:
         self._has_recovered = has_recovered
         self._takes = takes
@@ -353,7 +353,7 @@ class Deliverer:
             return
         if is_first and self._is_blocked(tracked):
             yield from self._transition(tracked, Trigger.NODE_ISOLATED, now_ms)
-        elif not self._admits(command, target.node):
+        elif not self._admits(command):
             # One that was sent before is not sent again, and waits for its answer.
             yield from self._transition(tracked, Trigger.NOT_ADMITTED, now_ms)
         elif is_first and command.needs_permission and not self._may_change(command, target.node):

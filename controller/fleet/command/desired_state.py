@@ -10,8 +10,6 @@ from collections.abc import Collection, Iterator, Mapping
 from copy import deepcopy
 from typing import NamedTuple
 
-from souverix.versions import is_downgrade
-
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.following import limits_for
@@ -40,6 +38,7 @@ from federation.events.aspects import LIFECYCLE
 from souverix.agent.v1 import action_pb2
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2
+from souverix.versions import is_downgrade
 
 #: How often to recheck conditions that do not depend on the time, such as a node's battery charge.
 RECHECK_MS = 60_000
@@ -161,7 +160,7 @@ class DesiredStates:
         """Returns whether freezes and constraints allow a node to start a change."""
         return self._check_change(self._node(domain, node), now_ms)
 
-    def admits(self, domain: str, node: str, action: command_pb2.Action) -> bool:
+    def admits(self, domain: str, action: command_pb2.Action) -> bool:
         """Returns whether the versions and payloads in an action may be sent to a domain's nodes."""
         if not names_software(action):
             return True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from google.protobuf.struct_pb2 import NULL_VALUE, Struct, Value
 
@@ -12,14 +12,14 @@ Keys = tuple[str, ...]
 _NULL = Value(null_value=NULL_VALUE)
 
 
-def merge(document: Struct, patch: Struct, *, keeps_nulls: bool = False) -> None:
-    """Applies a patch to a document. With `keeps_nulls`, the document is a patch itself, and stays one."""
+def merge(document: Struct, patch: Struct) -> None:
+    """Applies a patch to a document."""
     for key, value in patch.fields.items():
         if value.HasField("struct_value"):
             inner = document.fields[key].struct_value
             inner.SetInParent()
-            merge(inner, value.struct_value, keeps_nulls=keeps_nulls)
-        elif keeps_nulls or not value.HasField("null_value"):
+            merge(inner, value.struct_value)
+        elif not value.HasField("null_value"):
             document.fields[key].CopyFrom(value)
         elif key in document.fields:
             del document.fields[key]
@@ -48,21 +48,6 @@ def value_at(document: Struct, keys: Keys) -> Value:
     """Returns the value under some keys; null if there is none."""
     reached, value = _descend(document, keys)
     return value if value is not None and reached == keys else _NULL
-
-
-def part_of(document: Struct, paths: Iterable[Keys], *, removes: bool = False) -> Struct:
-    """Returns a patch that sets what a document has under some keys. With `removes`, it removes what it lacks there."""
-    patch = Struct()
-    for keys in paths:
-        if not keys:
-            return document
-        reached, value = _descend(document, keys)
-        if value is not None or removes:
-            parent = patch
-            for key in reached[:-1]:
-                parent = parent.fields[key].struct_value
-            parent.fields[reached[-1]].CopyFrom(_NULL if value is None else value)
-    return patch
 
 
 def is_within(keys: Keys, outer: Keys) -> bool:

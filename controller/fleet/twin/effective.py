@@ -364,12 +364,3 @@ def _merge_documents(document: Struct, contributions: Sequence[Contribution]) ->
 def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
     has_rules = spec.HasField("drift_rules") or bool(spec.value_limits)
     return has_rules and not declared_in(spec)
-
-
-# Kept until the last importer is ported.
-Step = Contribution
-
-
-def component_type_of(facts: Facts, domain: str, subject: str) -> str:
-    """Returns the node's component type."""
-    return (NODE_SPEC.read(facts, domain, subject) or node_pb2.NodeSpec()).component_type

@@ -8,8 +8,11 @@ from controller.fleet.assignment.following import HEARTBEAT_RECHECK_MS, needs_fo
 from controller.fleet.assignment.record import outline_of
 from controller.fleet.assignment.states import State
 from controller.fleet.assignment.stepping import Started, start_job_step
-from federation.events.aspects import DELIVERY, NODE_ASSIGNMENT
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
+from controller.fleet.facts import timestamp
+from federation.events.aspects import DELIVERY, LINK_STATE, NODE_ASSIGNMENT
 from souverix.v1 import command_pb2
+from souverix.v1.connectivity_pb2 import LinkState
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     SOAK_MS,
@@ -109,7 +112,7 @@ def test_a_component_that_was_already_down_is_not_the_revisions_failure() -> Non
     site.edit(V2)
     site.step()
     site.report(V2, DOWN)
-    assert site.state() is State.INCONCLUSIVE
+    assert site.state() is State.EXCUSED
 
 
 @pytest.mark.parametrize("goes_down", [False, True])
@@ -122,7 +125,7 @@ def test_another_policys_bad_value_excuses_a_fallback_but_not_an_outage(goes_dow
         site.report({"sip": spec("2.0", port=1)}, DOWN)
     else:
         site.report(V1, fell_back=True)
-    assert site.state("site") is (State.STUCK if goes_down else State.INCONCLUSIVE)
+    assert site.state("site") is (State.STUCK if goes_down else State.EXCUSED)
 
 
 def test_a_node_that_disconnects_while_soaking_is_silent_until_it_returns() -> None:
@@ -174,3 +177,28 @@ def test_a_recovered_node_is_judged_by_its_command_result(result: str, expected:
     assert State(site.node.record.steps[0].state) is State.STUCK
     site.report(V1)
     assert State(site.node.record.steps[0].state) is expected
+
+
+def test_an_excused_failure_prevents_promotion_without_a_canary_until_the_node_recovers() -> None:
+    site = running()
+    site.report(V1, DOWN)
+    site.edit(V2)
+    site.step()
+    site.report(V2, DOWN)
+    site.follow()
+    assert site.standing().has_failed
+    site.report(V2)
+    assert (site.state(), site.standing().has_failed) == (State.INCONCLUSIVE, False)
+
+
+def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> None:
+    site = updating()
+    site.override(sip=spec("1.0"))
+    link = LinkState(mode="CONNECTIVITY_MODE_EDGE_CACHED", sync_interval={"seconds": 3600})
+    site.write(LINK_STATE, link)
+    site.follow(SOAK_MS)
+    assert site.state() is State.UPDATING
+    link.MergeFrom(LinkState(reason=VISIT_COMPLETE, last_seen_time=timestamp(site.root.now_ms)))
+    site.write(LINK_STATE, link)
+    site.follow()
+    assert site.state() is State.INCONCLUSIVE

@@ -10,7 +10,7 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.documents import changes, leaves, merge, part_of, value_at
+from controller.fleet.twin.documents import changes, is_within, leaves, merge, value_at
 from controller.fleet.twin.effective import Contribution
 from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import node_pb2
@@ -74,10 +74,13 @@ def test_a_patch_does_what_a_model_does_and_nothing_the_second_time(
 
 
 @given(WITHOUT_NULLS, PATCHES)
-def test_the_changed_parts_lead_back(document: Document, patch: Document) -> None:
+def test_changes_name_exactly_the_differing_values(document: Document, patch: Document) -> None:
     old, new = struct(document), struct(merged(document, patch))
-    merge(new, part_of(old, [*changes(old, new), *changes(new, old)], removes=True))
-    assert MessageToDict(new) == document
+    changed = [*changes(old, new), *changes(new, old)]
+    assert all(value_at(old, keys) != value_at(new, keys) for keys in changed)
+    for keys in (*leaves(old), *leaves(new)):
+        is_named = any(is_within(keys, each) or is_within(each, keys) for each in changed)
+        assert is_named == (value_at(old, keys) != value_at(new, keys))
 
 
 @given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
