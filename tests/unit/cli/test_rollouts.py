@@ -64,6 +64,8 @@ async def test_a_control_names_its_policy_or_job(
     serve: Serve, controller: ScriptedController, command: str, fields: dict[str, Any]
 ) -> None:
     script(controller)
+    history = policy_pb2.ListPolicyRevisionsResponse(revisions=[{"id": "2-ab"}, {"id": "1-cd"}])
+    controller.on(policy_pb2.ListPolicyRevisionsRequest, history)
     ran = await ctl(
         "rollout", *command.split(), "--request-id", "x", "--server", await serve(controller)
     )
