@@ -22,7 +22,6 @@ def main() -> int:
     parser.add_argument("--scenario", choices=SCENARIOS, default="faults", help="what to simulate")
     parser.add_argument("--seeds", type=int, default=1000, help="how many fleets")
     parser.add_argument("--start", type=int, default=0, help="the first seed")
-    parser.add_argument("--rollouts", action="store_true", help="skip fleets without rollouts")
     parser.add_argument("--seed", type=int, help="one fleet only")
     parser.add_argument("--verbose", action="store_true", help="say what happens in that fleet")
     parser.add_argument("--year", action="store_true", help="a year of one zone, for one seed")
@@ -33,12 +32,7 @@ def main() -> int:
         return _one(play, arguments.seed, arguments.plant, verbose=arguments.verbose)
     if arguments.seeds < 1 or arguments.plant or arguments.verbose or arguments.year:
         parser.error("--seeds is at least 1; --verbose, --year and --plant go with --seed")
-    summary = run_campaign(
-        arguments.start,
-        arguments.seeds,
-        scenario=arguments.scenario,
-        only_rollouts=arguments.rollouts,
-    )
+    summary = run_campaign(arguments.start, arguments.seeds, scenario=arguments.scenario)
     for failure in summary.failures[:FAILURES_SHOWN]:
         print(failure)
     print(summary)

@@ -14,12 +14,12 @@ from functools import partial
 
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
-from tests.simulation.run import has_rollouts, simulate
+from tests.simulation.run import simulate, simulate_rollouts
 
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
 
-#: Number of seeds that a worker gets at once: at most half a minute of work, so that there is progress to show.
+#: Number of seeds that a worker gets at once. It is small, so that there is progress to show.
 SEEDS_AT_ONCE = 250
 
 #: Number of seeds after which a long run prints its progress.
@@ -29,7 +29,11 @@ SEEDS_A_LINE = 1000
 FAILURES_SHOWN = 10
 
 #: The simulations that a seed can drive.
-SCENARIOS: dict[str, Callable[..., Figures]] = {"faults": simulate, "disasters": play_disaster}
+SCENARIOS: dict[str, Callable[..., Figures]] = {
+    "faults": simulate,
+    "rollouts": simulate_rollouts,
+    "disasters": play_disaster,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,14 +81,10 @@ class Summary:
         )
 
 
-def run_range(
-    start: int, seeds: int, *, scenario: str = "faults", only_rollouts: bool = False
-) -> Summary:
-    """Simulates consecutive seeds in this process; with `only_rollouts`, those of them whose fleets have rollouts."""
+def run_range(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
+    """Simulates consecutive seeds in this process."""
     summary = Summary(seeds=seeds)
     for seed in range(start, start + seeds):
-        if only_rollouts and not has_rollouts(seed):
-            continue
         try:
             summary.figures.add(SCENARIOS[scenario](seed))
         except Exception as error:  # noqa: BLE001 whatever a seed brings up is a finding of that seed
@@ -92,9 +92,7 @@ def run_range(
     return summary
 
 
-def run_campaign(
-    start: int, seeds: int, *, scenario: str = "faults", only_rollouts: bool = False
-) -> Summary:
+def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
     """Simulates consecutive seeds on up to `MAX_WORKERS` processes. Long runs print their progress to stderr."""
     began = time.monotonic()
     total = Summary()
@@ -103,7 +101,7 @@ def run_campaign(
     # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
         for part in pool.map(
-            partial(run_range, scenario=scenario, only_rollouts=only_rollouts),
+            partial(run_range, scenario=scenario),
             *zip(*parts, strict=True),
         ):
             total.add(part)

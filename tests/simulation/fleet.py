@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import GENESIS
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
@@ -26,9 +27,11 @@ from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
 from tests.simulation.moving import Moving
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.replica import Replica
-from tests.simulation.rollouts.play import draw_terms
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import World
+
+if TYPE_CHECKING:
+    from tests.simulation.rollouts.harness import Rollouts
 
 #: Maximum depth below the root.
 MAX_DEPTH = 3
@@ -53,6 +56,17 @@ REDIAL = Backoff(initial_ms=40, maximum_ms=500)
 
 #: Interval at which sessions are told the time.
 TICK_MS = 500
+
+#: The share of fleets with rollouts, and their maximum size. Such a fleet takes many times as long as another.
+WITH_ROLLOUTS, MAX_ROLLOUT_CONTROLLERS = 0.12, 7
+
+
+class RolloutTerms(NamedTuple):
+    """Whether a fleet has rollouts, their largest budget, and whether their first wave is selected by a tag."""
+
+    is_on: bool
+    budget: int
+    has_canary: bool
 
 
 class Controller:
@@ -279,9 +293,10 @@ class Fleet:
         self.network = Network(world, links, parents)
         #: The restores of backups; None if there are none.
         self.backups: Backups | None = None
-        self.rollout_terms = draw_terms(world, len(parents))
+        has_rollouts = world.happens(WITH_ROLLOUTS) and len(parents) <= MAX_ROLLOUT_CONTROLLERS
+        self.rollout_terms = RolloutTerms(has_rollouts, world.between(1, 4), world.happens(0.4))
         #: The rollouts and their nodes; None if there are none.
-        self.rollouts = None
+        self.rollouts: Rollouts | None = None
         #: The move of a site; None if there is none.
         self.moving: Moving | None = None
         #: How many events a child may send. 0: no limit.
@@ -348,12 +363,12 @@ class Fleet:
 
     def may_dial(self, child: Controller) -> bool:
         """Returns whether a child may open a connection to its parent's leader."""
-        return True
+        return self.rollouts is None or child.domain not in self.rollouts.partitioned
 
     def reconcile(self, replica: Replica, applied: Applied | None) -> None:
         """Does a leader's work that only some fleets have. `applied` is its last commit, or None after an election."""
         if self.rollouts is not None:
-            self.rollouts.perform(replica, applied)
+            self.rollouts.note(replica, applied)
         if self.moving is not None:
             self.moving.perform(replica)
 

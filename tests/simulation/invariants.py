@@ -294,7 +294,8 @@ def _check_deletions(fleet: Fleet, root: State) -> None:
     """I2: a deletion does not remove a change that its writer had not seen."""
     deleted = fleet.history.deleted
     for key, deletions in root.table.items():
-        if key.domain in SHARED_IDS:
+        # Only the clients, which delete nodes, record what they had seen.
+        if key.domain in SHARED_IDS or not key.subject.startswith("nodes/"):
             continue
         if key.aspect != "existence" or any(write.body().exists for write in deletions):
             continue

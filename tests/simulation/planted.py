@@ -24,6 +24,12 @@ import federation.writes.node_chains as node_chains_module
 import federation.writes.receipt as receipt_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
+from controller.features.rollouts import nodes as rollout_nodes
+from controller.features.rollouts import progress as rollout_progress
+from controller.features.rollouts import run as run_module
+from controller.features.rollouts.budget import Ledger
+from controller.features.rollouts.engine import Engine
+from controller.fleet.assignment import guard, membership
 from federation.events.clock import HybridClock, stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.merge import Siblings, Weight, weight_of
@@ -45,6 +51,8 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from tests.simulation import clients as clients_module
 from tests.simulation.replica import Decision, Replica
+from tests.simulation.rollouts import planted as rollout_bugs
+from tests.simulation.rollouts import users as users_module
 from tests.simulation.simulated_log import SimulatedLog
 
 Make = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -305,6 +313,36 @@ PLANTED: dict[str, PlantedBug] = {
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
+    "slots-granted-twice": PlantedBug("I18", Ledger, "free", rollout_bugs.forget_granted_slots),
+    "slots-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
+    "retired-keep-slots": PlantedBug(
+        "I19", run_module, "free_written_off", rollout_bugs.keep_retired_slots
+    ),
+    "never-repaired": PlantedBug("I19", rollout_nodes, "choose", rollout_bugs.never_repair),
+    "empty-canary-skipped": PlantedBug("I20", rollout_progress, "has_evidence", _always(True)),
+    "completed-without-offline": PlantedBug(
+        "I24", rollout_progress, "UNFINISHED", rollout_bugs.complete_without_offline_nodes
+    ),
+    "failed-nodes-vanish": PlantedBug(
+        "I25", rollout_nodes, "_STEP_STATES", rollout_bugs.lose_failed_nodes
+    ),
+    "no-way-back-ignored": PlantedBug("I26", guard, "why_no_way_back", _always("")),
+    "leftovers-delivered": PlantedBug("I26", guard, "why_left_over", _always("")),
+    "stragglers-forgotten": PlantedBug(
+        "I27", rollout_nodes, "choose", rollout_bugs.forget_stragglers
+    ),
+    "steps-stay-behind": PlantedBug(
+        "I28", membership, "drop_steps", rollout_bugs.leave_steps_behind
+    ),
+    "hidden-pinned-early": PlantedBug(
+        "I29", rollout_nodes.RolloutNodes, "_classes_of", rollout_bugs.pin_hidden_revisions_early
+    ),
+    "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose", rollout_bugs.ignore_pauses),
+    "enrolled-on-current": PlantedBug(
+        "I34", membership, "pin_stable", rollout_bugs.enroll_on_current
+    ),
+    "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
+    "finished-runs-wake": PlantedBug("I36", Engine, "note_rows", rollout_bugs.wake_all_runs),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
     "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),

@@ -15,6 +15,7 @@ from tests.simulation.moving import Moving, choices
 from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
 from tests.simulation.retiring import Retiring
+from tests.simulation.rollouts.play import RandomHistory
 from tests.simulation.world import InvariantViolated, World
 
 #: Simulated time for writes and faults.
@@ -61,32 +62,38 @@ MOVING_MS = 2_500
 #: Shares of runs without key changes.
 UNTROUBLED = 0.4
 
+#: The parent of each controller in the fleets of `simulate_rollouts`.
+ROLLOUT_TREES = ((0, 0, 0), (0, 0, 1), (0, 0, 1, 1), (0, 0, 0, 1))
+
 
 def simulate(seed: int, *, verbose: bool = False) -> Figures:
     """Simulates the fleet of one seed, and returns its numbers. Raises `InvariantViolated`."""
     return play(seed, verbose=verbose).history.figures
 
 
-def has_rollouts(seed: int) -> bool:
-    """Tells whether the fleet of a seed has rollouts."""
-    return Fleet(World(seed)).rollout_terms.is_on
+def simulate_rollouts(seed: int, *, verbose: bool = False) -> Figures:
+    """Like `simulate`, but the fleet is small and always has rollouts."""
+    return play(seed, verbose=verbose, with_rollouts=True).history.figures
 
 
-def play(seed: int, *, verbose: bool = False) -> Fleet:
+def play(seed: int, *, verbose: bool = False, with_rollouts: bool = False) -> Fleet:
     """Simulates the fleet of one seed, checks all invariants, and returns it. Raises `InvariantViolated`."""
     gc.disable()
     try:
-        return _play(World(seed, verbose=verbose))
+        return _play(World(seed, verbose=verbose), with_rollouts=with_rollouts)
     finally:
         gc.enable()
 
 
-def _play(world: World) -> Fleet:
-    fleet = Fleet(world)
+def _play(world: World, *, with_rollouts: bool) -> Fleet:
+    fleet = Fleet(world, world.chance.choice(ROLLOUT_TREES) if with_rollouts else ())
     faults = Faults(fleet)
     clients = Clients(fleet)
     fleet.start()
     _plan(world, clients, faults)
+    rollouts = RandomHistory(fleet) if with_rollouts or fleet.rollout_terms.is_on else None
+    if rollouts is not None:
+        rollouts.plan(FAULTY_MS - 200)
     for _ in range(world.between(1, 4) if world.happens(LIMITED) else 0):
         world.after(world.between(0, FAULTY_MS), fleet.change_child_limit)
     namesakes = Namesakes(fleet)
@@ -117,27 +124,29 @@ def _play(world: World) -> Fleet:
     world.trace("the fleet is at rest")
     if fleet.backups is not None and fleet.backups.transfer_again():
         come_to_rest(world, fleet)
-    if fleet.rollouts is not None:
-        fleet.rollouts.finish()
+    if rollouts is not None:
+        rollouts.finish()
     come_to_rest(world, fleet)
     invariants.check(fleet)
     namesakes.check()
     if world.happens(RETIRING):
-        _play_retirements(world, fleet, clients, faults)
-    elif world.happens(MOVING) and not (has_namesakes or fleet.rollouts):
+        _play_retirements(world, fleet, clients, faults, rollouts)
+    elif world.happens(MOVING) and not (has_namesakes or rollouts):
         _play_move(world, fleet, faults)
     fleet.history.figures.events = world.events
     return fleet
 
 
-def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faults) -> None:
+def _play_retirements(
+    world: World, fleet: Fleet, clients: Clients, faults: Faults, rollouts: RandomHistory | None
+) -> None:
     retiring = Retiring(fleet)
     world.renew_events()
     fleet.go_on()
     # A transfer pauses a rollout until a person resumes it, which would also free the slots of retired domains.
-    transfers = 0 if fleet.rollouts else 2
-    if fleet.rollouts is not None:
-        fleet.rollouts.begin_last()
+    transfers = 0 if rollouts else 2
+    if rollouts is not None:
+        rollouts.start_last_rollout()
     steps = {
         retiring.retire: 3,
         faults.strike: 3,
@@ -151,8 +160,8 @@ def _play_retirements(world: World, fleet: Fleet, clients: Clients, faults: Faul
     world.run_until(world.now_ms + RETIRING_MS)
     faults.heal()
     come_to_rest(world, fleet)
-    if fleet.rollouts is not None:
-        fleet.rollouts.check_last()
+    if rollouts is not None:
+        rollouts.check_last_rollout()
     retiring.check()
     invariants.check_remaining(fleet)
 

@@ -13,7 +13,7 @@ from tests.simulation.run import simulate
 FLEETS = 10
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 34))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 37))}
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
@@ -29,10 +29,6 @@ def test_some_fleets_hold_every_invariant(scenario: str) -> None:
         pytest.param(242924, id="a second restore loses a transfer"),
         pytest.param(313450, id="a value of an unrecorded conflict is removed"),
         pytest.param(315992, id="a parent's clock is corrected before its child's"),
-        pytest.param(508362, id="a rollout is edited around a forced transfer"),
-        pytest.param(602541, id="a restore loses an attempt that is undone later"),
-        pytest.param(606020, id="a restore loses half of a move"),
-        pytest.param(613490, id="a command reaches a node in the domain that it has left"),
     ],
 )
 def test_a_rare_fleet_that_failed_once_holds_every_invariant(
@@ -58,13 +54,6 @@ def test_a_rare_disaster_that_failed_once_holds_every_invariant(
 
 def test_a_voided_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
     play_disaster(900004)
-
-
-def test_an_attempt_ends_although_a_wrong_clock_has_dated_its_link(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
-    simulate(3018)
 
 
 def test_every_invariant_has_a_planted_bug() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.planted import PLANTED, planted
-from tests.simulation.run import simulate
+from tests.simulation.run import simulate, simulate_rollouts
 from tests.simulation.world import InvariantViolated
 
 #: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 150, most in the first
@@ -34,15 +34,6 @@ FIRST_SEEDS = {
     "versions-refused": 118,
     "parents-uncompared": 31,
     "nodes-fall-to-winner": 63,
-    "places-given-twice": 1,
-    "later-edits-yield": 6,
-    "downgrades-unasked": 8,
-    "failed-nodes-vanish": 1,
-    "completed-without-absent": 34,
-    "undo-leaves-version": 1,
-    "failed-canary-passes": 4,
-    "waves-not-awaited": 2,
-    "retired-keep-slots": 16,
     "last-come-wins": 1,
     "merge-ignores-contexts": 3,
     "answer-before-append": 15,
@@ -65,15 +56,14 @@ FIRST_SEEDS = {
     "refused-takes-place": 14,
     "not-reappended": 2,
     "old-versions-return": 106,
-    "attempts-stay-behind": 71,
     "recovery-mode-skipped": 1,
     "recovery-ends-alone": 1,
     "late-zones-not-retired": 14,
     "parent-never-answers": 10,
 }
 
-#: The invariants of rollouts. The fleets for their bugs have rollouts, unless they are too large.
-OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30))}
+#: The invariants that the rollout scenario checks.
+OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), 34, 35, 36)}
 
 #: The invariants that the disaster scenario checks.
 OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
@@ -92,17 +82,17 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
     if PLANTED[name].invariant == "I21":
         monkeypatch.setattr("tests.simulation.run.NAMESAKES", 1.0)
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
-    if PLANTED[name].invariant in OF_ROLLOUTS:
-        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 1.0)
     if PLANTED[name].invariant == "I28":
-        monkeypatch.setattr("tests.simulation.rollouts.people.COMMANDS", 1.0)
+        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_JOB", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
     if PLANTED[name].invariant == "I23":
         for share, value in {"MOVING": 1, "RETIRING": 0, "RESTORED": 0, "NAMESAKES": 0}.items():
             monkeypatch.setattr(f"tests.simulation.run.{share}", value)
-        monkeypatch.setattr("tests.simulation.rollouts.play.SHARE", 0.0)
+        monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
     play = play_disaster if PLANTED[name].invariant in OF_DISASTERS else simulate
+    if PLANTED[name].invariant in OF_ROLLOUTS:
+        play = simulate_rollouts
     first = FIRST_SEEDS.get(name, 0)
     with planted(name) as bug:
         for seed in range(first, first + SEEDS_A_BUG):

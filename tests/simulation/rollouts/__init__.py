@@ -1,5 +1,5 @@
-"""Rollouts in a simulated fleet. `docs/develop/simulation.md` lists their invariants, each with its exceptions.
+"""Simulates policy rollouts. `docs/develop/simulation.md` lists the invariants and their exceptions.
 
-The controllers decide with the product's code (`leaders.py`). People declare things (`people.py`), and nodes carry them
-out (`nodes.py`). What they really did is noted outside of all logs (`model.py`), and `checks.py` compares with that.
+`leaders` runs the product's engine, `users` edits policies and nodes, and `nodes` models the agents. `model` records
+what really happened, independently of any log. `checks` and `at_rest` compare the controllers' behavior with it.
 """

@@ -1,37 +1,347 @@
-"""The rollouts of one fleet: what happens when."""
+"""A random history of policies and nodes.
+
+Users first work during the fleet's faults, and then during long partitions. Finally they fix all bad releases, and make
+changes that must not restart anything.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
-from tests.simulation.world import World
+from controller.features.rollouts.counts import total
+from controller.fleet.revisions.edits import EARLIER_REVISIONS
+from souverix.v1 import rollout_pb2
+from tests.simulation.fleet import Fleet
+from tests.simulation.rollouts.at_rest import AtRest
+from tests.simulation.rollouts.checks import require
+from tests.simulation.rollouts.harness import Rollouts
+from tests.simulation.rollouts.model import (
+    BAD_VALUES,
+    CANARY,
+    CRASHES,
+    FALLS_BACK,
+    MANAGED,
+    NO_WAY_BACK,
+    ROOT,
+    Policy,
+    Spec,
+    spec_of,
+)
+from tests.simulation.rollouts.users import CANARY_WAVE, Changes, strategy
 
-#: Share of fleets with rollouts. Such a fleet takes several times as long as another one.
-SHARE = 0.12
+KEYS = ("sip.version", "sip.password", "db.version", "db.port")
+TAGS = ((), ("x",), ("x",), ("y",), ("x", "y"))
 
-#: Larger fleets have none. Each domain writes a record of each rollout, so they would take most of the time.
-MAX_CONTROLLERS = 7
+#: The value that replaces bad ones.
+FIXED = 6
 
-#: Share of first rollouts with a wave of canaries, and of fleets that correct drift.
-WITH_CANARY = 0.4
-CORRECTING = 0.5
+#: The share of fleets with drift correction, with `noWayBack`, with required approvals, and with a job.
+WITH_CORRECTION, WITH_NO_WAY_BACK, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
 
-#: Nodes at the start.
-NODES = (3, 5)
-
-#: How often the leaders may find more to do when they look again at a fleet that has come to rest.
-MAX_POLLS = 8
+#: How many rounds of fixes a fleet may need. A fix can uncover another policy's bad value, which stops it again.
+MAX_REPAIRS = 6
 
 
-class Terms(NamedTuple):
-    """Whether a fleet has rollouts, and the terms of the first one."""
+class RandomHistory:
+    """Generates and checks the rollouts of one fleet. The checks raise `InvariantViolated`."""
 
-    is_on: bool
-    budget: int
-    has_canary: bool
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet, self._world, self._pick = fleet, fleet.world, fleet.world.chance.choice
+        self._rollouts = Rollouts(fleet)
+        self._rollouts.command_failure_rate = 0.1
+        self._users = self._rollouts.users
+        # Most faults happen at the contested domains.
+        with_nodes = [*fleet.contested, *self._world.chance.sample(fleet.controllers, 2)]
+        self._domains = [each.domain for each in with_nodes]
+        self._good_values = (1, 2, 3, 4, NO_WAY_BACK, FIXED)
+        self._values = self._good_values + self._pick(((), (FALLS_BACK,), (*BAD_VALUES, CRASHES)))
+        others = (
+            Policy(ROOT, "trial"),
+            Policy(self._pick_owner(), "patch"),
+            Policy(self._domains[0], "site"),
+        )
+        self._policies = [
+            Policy(ROOT, "base"),
+            *self._world.chance.sample(others, self._world.between(0, 2)),
+        ]
+        self._users.strategies.update({each.name: self._pick_strategy() for each in self._policies})
+
+    def plan(self, last_ms: int) -> None:
+        """Schedules what users do during the fleet's faults, until `last_ms`."""
+        world, users = self._world, self._users
+        if world.happens(WITH_CORRECTION):
+            world.after(200, users.correct_drift)
+        if world.happens(WITH_NO_WAY_BACK):
+            world.after(200, users.publish_irreversible_releases)
+        if world.happens(WITH_JOB):
+            world.after(
+                world.between(1200, last_ms),
+                users.create_job,
+                self._pick_owner(),
+                self._pick_strategy(),
+            )
+        for _ in range(world.between(3, 5)):
+            world.after(world.between(300, 600), self._add_node)
+        for policy in self._policies:
+            values = {key: self._pick(self._good_values) for key in world.chance.sample(KEYS, 3)}
+            world.after(
+                world.between(400, 1200),
+                partial(users.edit, policy, values, **self._pick_settings()),
+            )
+        for _ in range(world.between(2, 6)):
+            world.after(world.between(1200, last_ms), self._act)
+
+    def finish(self) -> None:
+        """Continues the history after the faults have ended."""
+        self._reconnect_lost_nodes()
+        AtRest(self._rollouts).check()
+        self._work_during_partitions()
+        AtRest(self._rollouts).check()
+        for node in self._rollouts.nodes.values():
+            node.set_online(True)
+        at_rest = self._repair()
+        at_rest.check_finished()
+        self._check_inert(at_rest)
+        self._check_no_restarts(at_rest)
+
+    def start_last_rollout(self) -> None:
+        """Starts a rollout that must reach every node one by one, without further help from users."""
+        self._users.strategies[(policy := Policy(ROOT, "last")).name] = strategy(
+            max_failures=len(self._rollouts.nodes)
+        )
+        self._users.edit(policy, {"sip.version": FIXED, "sip.last": 1})
+        self._users.control(policy, "approve")
+
+    def check_last_rollout(self) -> None:
+        """Checks that retired domains did not hold up the last rollout."""
+        AtRest(self._rollouts).check_up_to_date()
+
+    def _reconnect_lost_nodes(self) -> None:
+        """Redirects the nodes that followed a move which was lost in a restore."""
+        for node, declaration, *_ in (
+            AtRest(self._rollouts).twins if self._rollouts.may_have_lost_writes else ()
+        ):
+            if node.domain != declaration.path[-1]:
+                self._rollouts.redirect(node, declaration.path[-1])
+
+    def _work_during_partitions(self) -> None:
+        world, rollouts = self._world, self._rollouts
+        if world.happens(WITH_APPROVALS):
+            self._users.require_approval(self._pick_owner())
+        for _ in range(world.between(3, 9)):
+            if world.happens(0.25):
+                rollouts.partition(self._pick([e for e in self._domains if e != ROOT]))
+            elif world.happens(0.15):
+                rollouts.heal()
+            self._act()
+            for _ in range(self._pick((0, 1, 1, 2, 5))):
+                rollouts.advance()
+                if world.happens(0.3):
+                    rollouts.exchange_bundles()
+            if world.happens(0.25):
+                rollouts.settle()
+            self._users.prune()
+        rollouts.heal()
+
+    def _repair(self) -> AtRest:
+        """Fixes bad values, and approves, resumes and retries rollouts until all of them are complete."""
+        rollouts, users = self._rollouts, self._users
+        rollouts.command_failure_rate = 0
+        at_rest = AtRest(rollouts)
+        at_rest.check()
+        for _ in range(MAX_REPAIRS):
+            self._world.trace("users repair the fleet")
+            for policy, spec in at_rest.export.items():
+                if status := at_rest.statuses.get(policy.name):
+                    self._repair_policy(policy, _fixes(spec_of(spec)), status)
+            for twin in at_rest.twins:
+                if fixes := _fixes(twin.declaration.override):
+                    users.override(twin.node, fixes)
+            for name in users.jobs:
+                if name in at_rest.statuses and not at_rest.statuses[name].complete:
+                    users.retry_job(name)
+            users.prune()
+            self._repair_nodes(AtRest(rollouts))
+            at_rest = AtRest(rollouts)
+            if not users.to_prune and all(each.complete for each in at_rest.statuses.values()):
+                break
+        return at_rest
+
+    def _repair_policy(self, policy: Policy, fixes: Changes, status: rollout_pb2.Rollout) -> None:
+        rollouts, users = self._rollouts, self._users
+        if fixes:
+            users.edit(policy, fixes)
+        elif (
+            status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
+            or total(status.waves, "failed", "stuck")
+            or "rollout retry" in status.reason
+            or (rollouts.may_have_lost_writes and not status.complete)
+        ):
+            users.control(policy, "retry")
+        elif not status.complete or status.state == rollout_pb2.ROLLOUT_STATE_PAUSED:
+            users.control(policy, "resume")
+        users.control(policy, "approve")
+
+    def _repair_nodes(self, at_rest: AtRest) -> None:
+        """Restarts what the policies cannot repair, and turns on drift correction in place of `apply-desired`."""
+        self._users.correct_drift()
+        for twin in at_rest.twins:
+            assigned = twin.declaration.merge(self._rollouts.specs(twin.pins))
+            if twin.node.has_failed and not _fixes(assigned):
+                twin.node.repair()
+
+    def _check_inert(self, at_rest: AtRest) -> None:
+        """I36: reports and reconnects do not wake finished rollouts."""
+        rollouts = self._rollouts
+        rollouts.decisions.clear()
+        for is_online in (False, True):
+            for node in rollouts.nodes.values():
+                node.set_online(is_online)
+                node.inspect()
+            rollouts.advance()
+        rollouts.settle()
+        for name, status in at_rest.statuses.items():
+            is_finished = not total(status.waves, "blocked", "failed")
+            require(
+                not (is_finished and rollouts.decisions[name]),
+                "I36",
+                f"{name} is finished, but still reconciled",
+            )
+
+    def _check_no_restarts(self, at_rest: AtRest) -> None:
+        """I35: reapplying the export, renaming a policy without priority ties, and pruning history restart nothing."""
+        rollouts, users = self._rollouts, self._users
+        restarts = [len(node.restarts) for node in rollouts.nodes.values()]
+        revisions = sum(map(len, rollouts.edits.values()))
+        ranks = {
+            p: (p.owner, spec.priority, spec.enforced) for p, spec in at_rest.export.items() if spec
+        }
+        for policy in ranks:
+            users.edit(policy, {})
+        rollouts.advance()
+        require(
+            revisions == sum(map(len, rollouts.edits.values())),
+            "I35",
+            "reapplying the export creates a revision",
+        )
+        counts = Counter(ranks.values())
+        if not (untied := [policy for policy, rank in ranks.items() if counts[rank] == 1]):
+            return
+        policy = self._pick(untied)
+        if self._world.happens(0.8):
+            self._rename_during_partition(policy)
+        else:
+            for count in (EARLIER_REVISIONS + 1, 1):
+                for _ in range(count):
+                    users.control(policy, "retry")
+                users.control(policy, "approve")
+                rollouts.settle()
+        require(
+            restarts == [len(node.restarts) for node in rollouts.nodes.values()],
+            "I35",
+            f"a no-op change of {policy.name} restarts a node",
+        )
+        AtRest(rollouts).check_finished()
+
+    def _rename_during_partition(self, policy: Policy) -> None:
+        rollouts, users, renamed = (
+            self._rollouts,
+            self._users,
+            policy._replace(id=self._pick(("aaa", "zzz"))),
+        )
+        if self._world.happens(0.5):
+            rollouts.partition(self._domains[0])
+        users.rename(policy, renamed)
+        for _ in range(3):
+            rollouts.advance()
+            users.prune()
+        rollouts.heal()
+        users.control(renamed, "approve")
+        rollouts.settle()
+        users.prune()
+        users.control(policy, "approve")
+        rollouts.settle()
+
+    # Random choices.
+
+    def _act(self) -> None:
+        """Performs one random action."""
+        pick, users, policy = self._pick, self._users, self._pick(self._policies)
+        node = pick(list(self._rollouts.nodes.values()))
+        changes = {
+            key: pick((*self._values, None))
+            for key in self._world.chance.sample(KEYS, pick((1, 1, 2)))
+        }
+        actions: tuple[tuple[int, Callable[[], object]], ...] = (
+            (6, lambda: users.edit(policy, changes)),
+            (3, lambda: users.edit(policy, pick((changes, {})), **self._pick_settings())),
+            (2, lambda: self._edit_concurrently(policy, changes)),
+            (1, lambda: users.delete(policy)),
+            (1, lambda: self._rename(policy)),
+            (1, lambda: users.control(policy, "undo", skip_waves=self._world.happens(0.3))),
+            (4, lambda: users.control(policy, pick(("pause", "resume", "abort", "retry")))),
+            (3, lambda: node.set_online(not node.is_online)),
+            (1, self._add_node),
+            (2, lambda: users.retag(node, *pick(TAGS))),
+            (2, lambda: users.move(node, pick(self._domains))),
+            (2, lambda: users.override(node, changes)),
+        )
+        weights, calls = zip(*actions, strict=True)
+        self._world.chance.choices(calls, weights)[0]()
+        if self._world.happens(0.6):
+            users.control(policy, "approve")
+
+    def _edit_concurrently(self, policy: Policy, changes: Changes) -> None:
+        """Edits a policy at its domain's controller and at its master-of-record, which conflicts if they differ."""
+        self._users.edit(policy, changes, at=policy.owner, **self._pick_settings())
+        if self._world.happens(0.2):
+            self._users.delete(policy)
+        else:
+            self._users.edit(policy, {self._pick(KEYS): self._pick(self._values)})
+
+    def _rename(self, policy: Policy) -> None:
+        self._policies.append(policy._replace(id=f"renamed-{len(self._policies)}"))
+        self._users.rename(policy, self._policies[-1])
+
+    def _add_node(self) -> None:
+        canary = [CANARY] if self._world.happens(0.3) else []
+        self._users.add_node(self._pick(self._domains), *self._pick(TAGS), *canary)
+
+    def _pick_owner(self) -> str:
+        """Returns a domain with nodes, or one of its ancestors."""
+        controller = self._fleet.controller_of_domain[self._pick(self._domains)]
+        return f"d{self._pick([0, *self._fleet.network.path(controller.number, 0)])}"
+
+    def _pick_strategy(self) -> rollout_pb2.RolloutStrategy:
+        terms, percent = (
+            self._fleet.rollout_terms,
+            rollout_pb2.RolloutWave(percent=self._pick((10, 40))),
+        )
+        waves = [CANARY_WAVE] * terms.has_canary + [percent] * self._pick((0, 1, 1, 2))
+        return strategy(
+            *waves,
+            budget=self._world.between(1, terms.budget),
+            on_failure=self._pick(("pause", "abort")),
+        )
+
+    def _pick_settings(self) -> dict[str, Any]:
+        world = self._world
+        settings = {
+            "tag": self._pick((MANAGED, "x", "y")),
+            "priority": world.between(0, 2),
+            "enforced": world.happens(0.2),
+            "staged": world.happens(0.7),
+        }
+        return dict(world.chance.sample(list(settings.items()), world.between(0, 3)))
 
 
-def draw_terms(world: World, controllers: int) -> Terms:
-    """Returns the terms of a fleet with some controllers."""
-    is_on = world.happens(SHARE) and controllers <= MAX_CONTROLLERS
-    return Terms(is_on, world.between(1, 4), world.happens(WITH_CANARY))
+def _fixes(spec: Spec) -> Changes:
+    return {
+        f"{name}.{key}": FIXED
+        for name, values in spec.items()
+        for key, value in values.items()
+        if value in BAD_VALUES
+    }

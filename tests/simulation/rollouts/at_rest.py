@@ -1,0 +1,214 @@
+"""The rollout invariants that hold when all controllers know everything. Each check raises `InvariantViolated`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, total
+from controller.features.rollouts.status import rollout_message
+from controller.fleet.facts import exists
+from controller.fleet.twin.domain_rules import drift_correction_in
+from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
+from controller.fleet.twin.drift_delays import delays_of
+from controller.fleet.twin.node import find_node
+from souverix.formatting import enum_field_name
+from souverix.v1 import domain_pb2, drift_pb2, rollout_pb2
+from tests.simulation.rollouts.checks import require
+from tests.simulation.rollouts.harness import Rollouts
+from tests.simulation.rollouts.model import (
+    ROOT,
+    VERSION,
+    Declaration,
+    Policy,
+    Values,
+    crosses_no_way_back,
+)
+from tests.simulation.rollouts.nodes import Node
+
+
+class Twin(NamedTuple):
+    """A node, and what the root knows about it."""
+
+    node: Node
+    declaration: Declaration
+    drift: NodeDrift
+    pins: dict[Policy, str]
+
+
+class AtRest:
+    """Settles a fleet, and compares what its root reports with what its nodes run."""
+
+    def __init__(self, rollouts: Rollouts) -> None:
+        rollouts.settle()
+        self._rollouts, self._state = rollouts, (state := rollouts.replica().state)
+        #: What `export` would write. None: the policy is deleted.
+        self.export = {policy: policy.read(state) for policy in rollouts.edits}
+        names = (*(policy.name for policy in self.export), *rollouts.users.jobs)
+        #: What `rollout status` would show, by the name of the policy or job.
+        self.statuses = {name: status for name in names if (status := rollout_message(state, name))}
+        self.twins: list[Twin] = []
+        analyzer = DriftAnalyzer(state, rollouts.fleet.root.wall_ms())
+        for node in rollouts.nodes.values():
+            node_at = find_node(state, node.subject)
+            if node_at and not rollouts.fleet.is_retired(domain := node_at.home.domain):
+                drift = analyzer.drift_of(node_at)
+                self.twins.append(
+                    Twin(
+                        node,
+                        rollouts.declaration(state, domain, node),
+                        drift,
+                        rollouts.pins(drift.node),
+                    )
+                )
+
+    def check(self) -> None:
+        """Checks that everything the root reports is true."""
+        for twin, component, wanted in self._out_of_date():
+            self._check_reason(twin, component, wanted)
+        for policy in self.export:
+            if (status := self.statuses.get(policy.name)) and status.waves:
+                self._check_counts(policy, status)
+                self._check_verdict(policy, status)
+        for name, status in self.statuses.items():
+            require(not total(status.waves, *IN_PROGRESS), "I19", f"a step of {name} never ends")
+
+    def check_up_to_date(self) -> None:
+        """I19: only `noWayBack` keeps a node out of date."""
+        for twin, component, wanted in self._out_of_date():
+            require(
+                self._is_guarded(twin, component, wanted),
+                "I19",
+                f"{twin.node.name} never gets {component} {wanted}",
+            )
+
+    def check_finished(self) -> None:
+        """I19: all nodes are up to date, and all rollouts, jobs and prunes have completed."""
+        for status in self.statuses.values():
+            require(status.complete, "I19", f"{_describe(status)}, and never completes")
+        self.check_up_to_date()
+        require(not self._rollouts.users.to_prune, "I19", "a policy is never pruned")
+
+    def _out_of_date(self) -> Iterator[tuple[Twin, str, Values]]:
+        """Yields the components that differ from what a fresh fleet would get from the export."""
+        for twin in self.twins:
+            for name, wanted in twin.declaration.merge(self.export).items():
+                if (
+                    twin.node.is_online
+                    and VERSION in wanted
+                    and wanted != twin.node.components[name].values
+                ):
+                    yield twin, name, wanted
+
+    def _check_reason(self, twin: Twin, name: str, wanted: Values) -> None:
+        """I27: a component that is out of date is reported as such, and all reported reasons are true."""
+        rollouts, component, delays = (
+            self._rollouts,
+            twin.node.components[name],
+            delays_of(twin.drift),
+        )
+        described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
+        for delay in delays:
+            require(
+                self._is_true(twin, delay),
+                "I27",
+                f"{described}, and nothing explains why {delay.message}",
+            )
+        if any(delay.reason == drift_pb2.DELAY_REASON_APPROVAL for delay in delays):
+            return
+        fields = {each.field for each in twin.drift.objects if each.governed.component == name}
+        require(fields, "I27", f"{described}, but has no drift")
+        if fields <= {field for delay in delays for field in delay.fields}:
+            return
+        assigned = twin.declaration.merge(rollouts.specs(twin.pins)).get(name, {})
+        is_corrected = (
+            drift_correction_in(self._state, twin.node.domain)
+            == domain_pb2.DRIFT_CORRECTION_CORRECT
+        )
+        needs_command = not is_corrected and (
+            name in rollouts.users.unstaged_components or rollouts.may_have_lost_writes
+        )
+        has_failed = component.has_failed({VERSION: component.values[VERSION]} | assigned)
+        require(has_failed or needs_command, "I27", f"{described} for no reason")
+
+    def _is_true(self, twin: Twin, delay: drift_pb2.DriftDelay) -> bool:
+        rollouts = self._rollouts
+        if delay.reason == drift_pb2.DELAY_REASON_BLOCKED:
+            return rollouts.may_have_lost_writes
+        if delay.reason == drift_pb2.DELAY_REASON_GUARDED:
+            specs = map(twin.declaration.merge, (self.export, rollouts.specs(twin.pins)))
+            return any(self._is_guarded(twin, *each) for spec in specs for each in spec.items())
+        policy, status = (
+            next(e for e in self.export if e.name == delay.policy),
+            self.statuses[delay.policy],
+        )
+        if delay.reason == drift_pb2.DELAY_REASON_APPROVAL:
+            is_required = not rollouts.users.approval_domains.isdisjoint(twin.declaration.path)
+            return is_required and not rollouts.edits[policy][delay.revision].is_approved
+        if status.awaits_approval:
+            return True  # The status describes a later revision than the delay.
+        if delay.reason == drift_pb2.DELAY_REASON_PAUSED:
+            return status.state == rollout_pb2.ROLLOUT_STATE_PAUSED
+        if delay.reason == drift_pb2.DELAY_REASON_ABORTED:
+            return status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
+        # A running rollout may only wait for a canary, or for slots that will not become free on their own.
+        may_be_stalled = (
+            any(each.node.has_failed or not each.node.is_online for each in self.twins)
+            or rollouts.checks.has_replaced_holder(policy.name)
+            or rollouts.may_have_lost_writes
+        )
+        return may_be_stalled and bool(status.reason)
+
+    def _is_guarded(self, twin: Twin, name: str, wanted: Values) -> bool:
+        component = twin.node.components[name]
+        if VERSION not in wanted:
+            return component.version_was_declared
+        return exists(self._state, ROOT, f"artifacts/{name}") and crosses_no_way_back(
+            component.values, wanted
+        )
+
+    def _check_counts(self, policy: Policy, status: rollout_pb2.Rollout) -> None:
+        """I25: each node that the target selects is counted once. So may be nodes of other revisions, but no others."""
+        edits = self._rollouts.edits[policy]
+        target = edits.get(status.target_revision)
+        # The counts of a domain that has finished no longer change.
+        if (
+            target is None
+            or self._rollouts.may_have_lost_writes
+            or any(e.node.reassigned_ms >= target.time_ms or e.node.was_moved for e in self.twins)
+        ):
+            return
+        least = sum(twin.declaration.is_selected(policy, target.spec) for twin in self.twins)
+        most = sum(policy.owner in twin.declaration.path for twin in self.twins)
+        require(
+            status.awaits_approval or least <= total(status.waves, *NODE_STATES) <= most,
+            "I25",
+            f"{_describe(status)}, but selects {least} nodes",
+        )
+
+    def _check_verdict(self, policy: Policy, status: rollout_pb2.Rollout) -> None:
+        """I24: COMPLETED leaves no node behind, and only nodes that had trouble count as failed."""
+        rollouts = self._rollouts
+        troubled = sum(
+            e.node.has_failed or e.node.was_offline or e.node.was_moved for e in self.twins
+        )
+        require(
+            total(status.waves, *FAILED) <= troubled or rollouts.may_have_lost_writes,
+            "I24",
+            f"{_describe(status)}, but {troubled} nodes had trouble",
+        )
+        if status.complete or status.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
+            for twin in self.twins:
+                specs = (rollouts.specs(twin.pins).get(policy), self.export[policy])
+                is_concerned = any(twin.declaration.is_selected(policy, each) for each in specs)
+                holds_latest = twin.pins.get(policy) == status.revision
+                require(
+                    holds_latest or not is_concerned,
+                    "I24",
+                    f"{_describe(status)}, but {twin.node.name} is behind",
+                )
+
+
+def _describe(status: rollout_pb2.Rollout) -> str:
+    counts = {each: count for each in NODE_STATES if (count := total(status.waves, each))}
+    return f"{status.name} {status.revision} is {enum_field_name(status, 'state')} ({status.reason}) with {counts}"

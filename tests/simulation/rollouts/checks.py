@@ -1,0 +1,259 @@
+"""The rollout invariants that hold at every moment. Each check raises `InvariantViolated`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from controller.features.rollouts.counts import NODE_STATES, total
+from controller.features.rollouts.engine import Decision
+from controller.features.rollouts.nodes import Start
+from controller.features.rollouts.rollout import record_of
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.record import Assignment, Step, step_of
+from controller.fleet.assignment.states import BROKEN
+from controller.fleet.assignment.states import State as StepState
+from controller.fleet.facts import exists
+from controller.fleet.revisions.history import Revision, history_of
+from controller.fleet.rollout.runs import Run
+from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.identifiers import Key
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import action_pb2
+from souverix.formatting import enum_field_name
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from tests.simulation.rollouts.model import (
+    CANARY,
+    ROOT,
+    VERSION,
+    Policy,
+    crosses_no_way_back,
+    values_of,
+)
+from tests.simulation.rollouts.nodes import Node, Update
+from tests.simulation.world import InvariantViolated
+
+if TYPE_CHECKING:
+    from tests.simulation.rollouts.harness import Rollouts
+
+
+def require(condition: object, invariant: str, message: str) -> None:
+    """Raises `InvariantViolated` unless the condition is true."""
+    if not condition:
+        raise InvariantViolated(invariant, message)
+
+
+class Checks:
+    """Observes what controllers write and deliver, and what nodes do."""
+
+    def __init__(self, rollouts: Rollouts) -> None:
+        self._rollouts, self._world = rollouts, rollouts.fleet.world
+        #: The holders of each run's slots.
+        self._holders = defaultdict[Run, set[str]](set)
+        #: The job of each command.
+        self.jobs: dict[str, str] = {}
+        #: By command and node: the node's other commands that the issuer should have known of.
+        self._known_commands: dict[tuple[str, Node], set[str]] = {}
+        self._moved_commands = defaultdict[Node, set[str]](set)
+        self._last_delivered: dict[Node, action_pb2.ResolvedConfig] = {}
+
+    def has_replaced_holder(self, name: str) -> bool:
+        """Returns whether any domain's slots for a policy or job have had more than one holder."""
+        return any(run.name == name and len(each) > 1 for run, each in self._holders.items())
+
+    def trace(self, controller: str, node: Node, record: Assignment) -> None:
+        """Prints a node's new assignment in a verbose simulation."""
+        if self._world.verbose:
+            steps = [f"{each.id} {StepState(each.state).name}" for each in record.steps]
+            self._world.trace(
+                f"{controller} assigns {node.name} {sorted(record.pins.values())} {steps}"
+            )
+
+    # Controllers.
+
+    @contextmanager
+    def deciding(self, proposal: Proposal, decision: Decision) -> Iterator[None]:
+        """Checks the record and the steps that the engine drafts in the block."""
+        run, rollouts = decision.rollout.run, self._rollouts
+        record = record_of(proposal, run, run.domain)
+        before = [
+            (e, Assignments(proposal, run.domain).of(f"nodes/{e.node}")) for e in decision.starts
+        ]
+        yield
+        self._check_record(run, record, record_of(proposal, run, run.domain))
+        for start, old in before:
+            node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
+            if new.record == old.record:
+                continue
+            self.trace(proposal.state.controller, node, new.record)
+            # The engine may also pin hidden revisions of other policies. A step that leaves a policy stores no pin.
+            pinned = {**new.record.pins, run.name: start.kind.revision}
+            for policy in rollouts.edits:
+                revision = new.assignments.revision(policy.name, pinned.get(policy.name, ""))
+                if revision is not None and new.pinned(policy.name) != old.pinned(policy.name):
+                    self._check_step(revision, start, old, new)
+            if run.is_job:
+                command_id = new.record.steps[-1].command_id
+                self.jobs[command_id] = run.name
+                known = _commands_for(proposal.state, node) | self._moved_commands[node]
+                self._known_commands.setdefault((command_id, node), known)
+
+    def _check_record(self, run: Run, before: RolloutRun, record: RolloutRun) -> None:
+        """I24: no more nodes count as updated than have soaked."""
+        if record == before:
+            return
+        self._holders[run].add(record.holder)
+        if self._world.verbose:
+            counts = {each: count for each in NODE_STATES if (count := total(record.waves, each))}
+            state = (
+                f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
+                if run.is_owner
+                else ""
+            )
+            self._world.trace(f"{record.holder} counts {run.name} {record.target} {counts} {state}")
+        if edit := self._rollouts.edits.get(Policy(run.owner, run.id), {}).get(record.target):
+            nodes = self._rollouts.nodes
+            # A node that has moved can be counted in several domains, and its result can arrive without its step.
+            if not any(nodes[name].was_moved for name, _ in edit.steps):
+                soaked = {name for name, step in edit.steps if step in nodes[name].soaked}
+                require(
+                    total(record.waves, "succeeded") <= len(soaked),
+                    "I24",
+                    f"{run} counts more updated nodes than {soaked}",
+                )
+
+    def _check_step(
+        self, revision: Revision, start: Start, old: AssignedNode, new: AssignedNode
+    ) -> None:
+        """I29: a step respects pauses and waves. I20: only a canary is updated before one has soaked."""
+        policy = Policy(revision.owner, revision.policy)
+        nodes, name = self._rollouts.nodes, policy.name
+        previous = old.assignments.revision(name, old.pinned(name))
+        node, edit = nodes[start.node], self._rollouts.edits[policy][revision.id]
+        last, step = (step_of(each.record, name) or Step() for each in (old, new))
+        if step.revision == revision.id:
+            edit.steps.add((node.name, step.id))
+        if previous is not None and previous.is_aborted and revision.is_stable:
+            return
+        described = f"{node.name} gets {name} {revision.id}"
+        require(not revision.is_paused, "I29", f"{described}, which is paused")
+        if last.state in BROKEN or revision.skips_waves:
+            return
+        lead = record_of(new.facts, Run(policy.owner, policy.owner, policy.subject), policy.owner)
+        lead = lead if lead.target == revision.id else RolloutRun()
+        waves = self._rollouts.users.strategies[name].waves
+        is_canary = (
+            CANARY in new.declaration.tags if waves and waves[0].node_filter else start.wave == 0
+        )
+        if is_canary or node.name in lead.canaries:
+            return
+        is_update = step.id != last.id
+        is_open = revision.is_stable or max(1, start.wave) < lead.released_waves
+        require(
+            is_open or (lead.changes_nothing and not is_update),
+            "I29",
+            f"{described} before its wave",
+        )
+        if (
+            is_update
+            and node.reassigned_ms < edit.time_ms
+            and not self._rollouts.may_have_lost_writes
+        ):
+            has_soaked = any(each in nodes[canary].soaked for canary, each in edit.steps)
+            require(has_soaked, "I20", f"{described}, but no canary has soaked")
+
+    def node_created(self, proposal: Proposal, domain: str, node: Node) -> None:
+        """I34: a new node is assigned exactly the stable revisions that its controller knows."""
+        rollouts = self._rollouts
+        declaration = rollouts.declaration(proposal, domain, node)
+        known = (each for each in rollouts.edits if each.owner in declaration.path)
+        stable = {
+            p: revision.id for p in known if (revision := history_of(proposal, *p, domain).stable)
+        }
+        pins = rollouts.pins(Assignments(proposal, domain).of(node.subject))
+        assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))
+        require(
+            assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}"
+        )
+
+    def node_moving(self, state: State, node: Node) -> None:
+        """Records the commands whose steps must move with a node."""
+        self._moved_commands[node] |= _commands_for(state, node)
+
+    def delivering(self, state: State, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
+        """I26: a delivery is the guarded merge of the pins and the override. I29: all of its revisions are approved."""
+        if not delivered.components or delivered == self._last_delivered.get(node):
+            return
+        self._last_delivered[node], rollouts = delivered, self._rollouts
+        declaration = rollouts.declaration(state, node.domain, node)
+        pins = rollouts.pins(Assignments(state, node.domain).of(node.subject))
+        for policy, revision in pins.items():
+            edit = rollouts.edits[policy][revision]
+            is_approved = edit.is_approved or edit.approval_domains.isdisjoint(declaration.path)
+            require(
+                is_approved, "I29", f"{node.name} gets {policy.name} {revision} without approval"
+            )
+        assigned = declaration.merge(rollouts.specs(pins))
+        for name, part in sorted(delivered.components.items()):
+            component, values = node.components[name], values_of(part.target_version, part.document)
+            described = f"{node.name} runs {name} {component.values} and is sent {values}"
+            require(values == assigned.get(name), "I26", f"{described}, not {assigned.get(name)}")
+            require(
+                VERSION in values or not component.version_was_declared,
+                "I26",
+                f"{described}, which are leftovers",
+            )
+            if exists(state, ROOT, f"artifacts/{name}"):
+                require(
+                    not crosses_no_way_back(component.values, values),
+                    "I26",
+                    f"{described} despite noWayBack",
+                )
+
+    # Nodes.
+
+    def update_started(self, update: Update) -> None:
+        """I18: the nodes that a policy is updating or has taken down fit into its budget, across revisions."""
+        rollouts, policy = self._rollouts, update.policy
+        if not policy or rollouts.may_have_lost_writes or self.has_replaced_holder(policy):
+            return
+        unavailable = [
+            node.name
+            for node in rollouts.nodes.values()
+            if (node.update and node.update.policy == policy)
+            or any(each.broken_by == policy for each in node.components.values())
+            if not (
+                node.was_moved or node.has_failed_late or rollouts.fleet.is_retired(node.domain)
+            )
+        ]
+        budget = rollouts.users.strategies[policy].max_unavailable
+        require(
+            len(unavailable) <= budget,
+            "I18",
+            f"{policy} disrupts {unavailable} with a budget of {budget}",
+        )
+
+    def command_started(self, node: Node, command_id: str) -> None:
+        """I28: a node runs a job's command once."""
+        job, known = self.jobs[command_id], self._known_commands
+        may_have_failed = node.has_failed or node.was_moved or self._rollouts.may_have_lost_writes
+        if may_have_failed and job in self._rollouts.users.retried_jobs:
+            return
+        for other in node.commands:
+            was_known = other in known[command_id, node] or command_id in known[other, node]
+            require(
+                self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again"
+            )
+
+
+def _commands_for(state: State, node: Node) -> set[str]:
+    """Returns the IDs of the commands in a node's steps, in any domain."""
+    return {
+        step.command_id
+        for domain in state.domains_of_subject.get(node.subject, ())
+        for write in state.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
+        for step in write.body().steps
+    }

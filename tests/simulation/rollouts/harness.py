@@ -1,0 +1,166 @@
+"""Adds nodes, users and rollout engines to a simulated fleet."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.facts import Facts, authority_in
+from federation.state.applied import Applied
+from souverix.v1 import policy_pb2
+from tests.simulation.disasters.bundles import exchange
+from tests.simulation.fleet import TICK_MS, Fleet
+from tests.simulation.replica import Replica
+from tests.simulation.rollouts.checks import Checks
+from tests.simulation.rollouts.leaders import Leader
+from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy
+from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.users import Users
+from tests.simulation.world import InvariantViolated
+
+#: The number of ticks within which a fleet must come to rest.
+MAX_TICKS = 600
+
+
+class Rollouts:
+    """The nodes and policies of one fleet. Creating an instance attaches it to the fleet."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.fleet, self._world = fleet, fleet.world
+        fleet.rollouts = self
+        self.nodes: dict[str, Node] = {}
+        #: Every revision that a user has drafted, by policy and revision ID.
+        self.edits: dict[Policy, dict[str, Edit]] = {}
+        self.leaders: dict[Replica, Leader] = {}
+        #: How often the engines have reconciled each policy or job.
+        self.decisions = Counter[str]()
+        #: The domains whose controllers cannot connect to their parents.
+        self.partitioned: set[str] = set()
+        self.command_failure_rate = 0.0
+        self.checks, self.users = Checks(self), Users(self)
+        self._timers = 0
+
+    @property
+    def may_have_lost_writes(self) -> bool:
+        """Whether a restore or a revocation may have removed committed events."""
+        history = self.fleet.history
+        # A controller can crash before it acknowledges a revocation, so the figures may not include it.
+        return history.figures.restores > 0 or any(
+            key.aspect == "stream_sealed" for key in history.by_key
+        )
+
+    def replica(self, domain: str = ROOT) -> Replica:
+        """Returns the leader of a domain's controller, which must have one."""
+        leader = self.fleet.controller_of_domain[domain].leader
+        assert leader is not None
+        return leader
+
+    def declaration(self, facts: Facts, domain: str, node: Node) -> Declaration:
+        """Returns a node's path, tags and override."""
+        return Declaration.read(
+            facts, authority_in(facts).path_of(domain) or (domain,), node.subject
+        )
+
+    def pins(self, node: AssignedNode) -> dict[Policy, str]:
+        """Returns the ID of each revision that a node holds."""
+        known = (policy for policy in self.edits if policy.name in node.assignments.histories)
+        return {policy: pin for policy in known if (pin := node.pinned(policy.name))}
+
+    def specs(self, revisions: dict[Policy, str]) -> dict[Policy, policy_pb2.PolicySpec | None]:
+        """Returns what users wrote as some revisions."""
+        return {policy: self.edits[policy][revision].spec for policy, revision in revisions.items()}
+
+    # Events.
+
+    def note(self, replica: Replica, applied: Applied | None) -> None:
+        """Handles a leader's commit, or its election if `applied` is None."""
+        if applied is None:
+            self.leaders[replica] = Leader(self, replica)
+        else:
+            self.leaders[replica].note(applied)
+
+    def tick(self) -> None:
+        """Lets the leaders check their deadlines and links."""
+        for leader in self._current_leaders():
+            leader.tick()
+
+    def notify_controller(self, node: Node) -> None:
+        """Tells a node's controller that the node has a new report, or has connected or disconnected."""
+        replica = self.fleet.controller_of_domain[node.domain].leader
+        if replica in self.leaders:
+            self.leaders[replica].queue([node])
+
+    def redirect(self, node: Node, domain: str) -> None:
+        """Makes a node connect to another domain's controller."""
+        self._world.trace(f"{node.name} is redirected from {node.domain} to {domain}")
+        self.notify_controller(node)
+        node.domain = domain
+        self.notify_controller(node)
+
+    # Links.
+
+    def partition(self, domain: str) -> None:
+        """Disconnects a domain's controller from its parent until `heal`."""
+        self._world.trace(f"{domain} is partitioned")
+        self.partitioned.add(domain)
+        self.fleet.network.cut(self.fleet.controller_of_domain[domain].number, silently=False)
+
+    def heal(self) -> None:
+        """Ends all partitions."""
+        self._world.trace("the partitions end")
+        self.partitioned.clear()
+
+    def exchange_bundles(self) -> None:
+        """Carries a bundle in each direction across every partition."""
+        for domain in sorted(self.partitioned):
+            self._world.trace(f"{domain} exchanges bundles")
+            child = self.replica(domain)
+            exchange(self.replica(child.controller.parent_domain), child)
+
+    # Time.
+
+    def after(self, delay_ms: int, action: Callable[..., None], *arguments: Any) -> None:
+        """Schedules an action. The fleet is not at rest until it has run."""
+
+        def fire() -> None:
+            self._timers -= 1
+            action(*arguments)
+
+        self._timers += 1
+        self._world.after(delay_ms, fire)
+
+    def advance(self, ticks: int = 1) -> None:
+        """Runs the fleet for some ticks."""
+        for _ in range(ticks):
+            self.fleet.tick()
+            self._world.run_until(self._world.now_ms + TICK_MS)
+
+    def settle(self) -> None:
+        """Runs the fleet until nothing is left to do. Raises `InvariantViolated` if that never happens."""
+        self._world.renew_events()
+        for _ in range(MAX_TICKS):
+            was_idle, commits = self._is_idle(), self._count_commits()
+            self.advance()
+            if was_idle and self._is_idle() and commits == self._count_commits():
+                self._world.trace("the rollouts are at rest")
+                return
+        raise InvariantViolated("I19", "the rollouts never come to rest")
+
+    def _is_idle(self) -> bool:
+        fleet = self.fleet
+        if self._timers or any(e.leader is None or e.leader.is_busy for e in fleet.controllers):
+            return False
+        return all(leader.is_idle for leader in self._current_leaders()) and all(
+            not child.is_linked
+            if child.domain in self.partitioned
+            else child.is_linked and all(end.session.is_in_sync for end in child.level_ends())
+            for child in fleet.children
+        )
+
+    def _count_commits(self) -> int:
+        return sum(len(each.log.commits) for each in self.fleet.controllers)
+
+    def _current_leaders(self) -> list[Leader]:
+        return [self.leaders[e.leader] for e in self.fleet.controllers if e.leader in self.leaders]

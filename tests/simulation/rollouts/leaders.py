@@ -1,0 +1,278 @@
+"""Runs the product's rollout engine and delivery on a simulated leader.
+
+This module replaces only the work queue and the node link. Like them, it never polls, so a missed wakeup stalls a
+rollout and fails a check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from controller.features.rollouts.engine import Decision, Engine, affects_assignments
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.following import Followed, follow
+from controller.fleet.assignment.record import write_assignment
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.command.messages import delivery_key
+from controller.fleet.facts import Facts
+from controller.fleet.rollout.runs import Run
+from controller.fleet.twin.node import find_node
+from controller.readmodel.changes import Changes
+from controller.readmodel.live_columns import LiveColumns
+from controller.readmodel.snapshot import Snapshot
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DELIVERY, LINK_STATE, PLACEMENT
+from federation.events.identifiers import Key
+from federation.state.applied import Applied
+from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes
+from federation.writes.proposal import Proposal
+from souverix.v1 import command_pb2, connectivity_pb2
+from tests.simulation.rollouts.nodes import Node
+
+if TYPE_CHECKING:
+    from tests.simulation.replica import Replica
+    from tests.simulation.rollouts.harness import Rollouts
+
+#: How long a leader collects changes before it processes them.
+BATCH_MS = (20, 120)
+
+#: A fleet is at rest if no deadline is closer than this.
+HORIZON_MS = 60_000
+
+_ROWS_AT_ONCE = 64
+
+
+class Leader:
+    """One leadership term of one replica."""
+
+    def __init__(self, rollouts: Rollouts, replica: Replica) -> None:
+        self._rollouts, self._replica, self._fleet = rollouts, replica, rollouts.fleet
+        self._state, self._me = replica.state, replica.controller.name
+        self._principal, self._now_ms = f"controller:{self._me}", replica.controller.wall_ms
+        self._changes, self._listeners = Changes(), ExitStack()
+        self._live = LiveColumns(self._state, self._changes, self._now_ms)
+        self._live.begin()
+        self._engine = Engine(self._state, self._me, self._live)
+        self._listeners.enter_context(
+            self._live.listen(lambda *rows: self.queue(self._engine.note_rows(*rows)))
+        )
+        self._desired, self._assignments = DesiredStates(self._state), dict[str, Assignments]()
+        #: An ordered set, which keeps the simulation deterministic.
+        self._queue: dict[Run | Node, None] = {}
+        self._deadlines_ms: dict[Run | Node, int] = {}
+        self._latest_ms = 0
+        self._unreachable: set[str] = set()
+        self._pending_writes, self._is_scheduled, self._has_stale_rows = 0, False, True
+        self.queue([*self._engine.runs(), *rollouts.nodes.values()])
+        self.tick()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no work is queued or due soon."""
+        is_due = any(ms < self._now_ms() + HORIZON_MS for ms in self._deadlines_ms.values())
+        return not (self._queue or self._pending_writes or is_due)
+
+    def queue(self, keys: Iterable[Run | Node]) -> None:
+        """Schedules runs and nodes for reconciliation."""
+        self._queue.update(dict.fromkeys(keys))
+        if self._queue and not (self._is_scheduled or self._pending_writes):
+            self._is_scheduled = True
+            self._replica.later(self._fleet.world.between(*BATCH_MS), self._work)
+
+    def note(self, applied: Applied) -> None:
+        """Queues the work that a commit causes."""
+        self._changes.publish(applied)
+        self.queue(self._engine.note(applied))
+        nodes = self._rollouts.nodes
+        if (
+            applied.authority_changed
+            or applied.of(COMMAND)
+            or any(map(affects_assignments, applied.except_nodes()))
+        ):
+            self._desired, self._assignments = DesiredStates(self._state), {}
+            self._has_stale_rows = True
+            self.queue(nodes.values())
+        subjects = (*applied.nodes(), *(key.subject for key in applied.of(DELIVERY)))
+        names = {subject.rpartition("/")[2] for subject in subjects}
+        self.queue(node for name, node in nodes.items() if name in names)
+
+    def tick(self) -> None:
+        """Queues the work whose deadline has passed, and the runs whose children have connected or disconnected."""
+        now_ms = self._now_ms()
+        is_set_back, self._latest_ms = now_ms < self._latest_ms, now_ms
+        self.queue([key for key, ms in self._deadlines_ms.items() if ms <= now_ms or is_set_back])
+        fleet, records = self._fleet, self._state.authority.records
+        unreachable = {
+            domain
+            for domain in records
+            if (controller := fleet.controller_of_domain.get(domain)) is not None
+            and not all(
+                map(
+                    fleet.is_linked,
+                    fleet.network.path(self._replica.controller.number, controller.number),
+                )
+            )
+        }
+        if unreachable != self._unreachable:
+            self._unreachable = unreachable
+            self.queue(run for domain in records for run in self._engine.active_in(domain))
+
+    def snapshot(self) -> Snapshot:
+        """Brings the read model up to date, and returns it."""
+        while self._live.work(_ROWS_AT_ONCE):
+            pass
+        return Snapshot(self._live.columns, self._now_ms(), {})
+
+    def _work(self) -> None:
+        if self._rollouts.leaders.get(self._replica) is not self or not self._replica.is_leader:
+            return
+        for node in [key for key in self._queue if isinstance(key, Node)]:
+            del self._queue[node]
+            self._serve(node)
+            self._reconcile_node(node)
+        if self._has_stale_rows:
+            self._has_stale_rows = False
+            self.snapshot()
+        for run in [key for key in self._queue if isinstance(key, Run)]:
+            self._reconcile_run(run)
+        self._is_scheduled = False
+        self.queue(())
+
+    def _set_deadline(self, key: Run | Node, deadline_ms: int | None) -> None:
+        self._deadlines_ms.pop(key, None)
+        if deadline_ms is not None:
+            self._deadlines_ms[key] = deadline_ms
+            self._latest_ms = max(self._latest_ms, self._now_ms())
+
+    def _submit(self, key: Run | Node, write: Callable[[Proposal], Any]) -> None:
+        def done(rest: Any, error: Exception | None) -> None:
+            self._pending_writes -= 1
+            if isinstance(rest, Decision):
+                self._submit(key, partial(self._write_decision, decision=rest))
+            self.queue([key] if error is None else [])
+
+        self._pending_writes += 1
+        self._replica.submit(write, done)
+
+    # Runs.
+
+    def _reconcile_run(self, run: Run) -> None:
+        while self._engine.is_needed(run) and not self._engine.refresh(_ROWS_AT_ONCE):
+            pass
+        del self._queue[run]
+        self._rollouts.decisions[run.name] += 1
+        unreachable = self._unreachable.intersection(self._state.authority.children_of(run.domain))
+        origin = self._replica.controller.origin(self._state)
+        decision = self._engine.decide(run, origin, self._now_ms(), unreachable)
+        self._set_deadline(run, decision.deadline_ms if decision else None)
+        if decision is not None and decision.has_writes:
+            self._submit(run, partial(self._write_decision, decision=decision))
+
+    def _write_decision(self, proposal: Proposal, decision: Decision) -> Decision | None:
+        with self._rollouts.checks.deciding(proposal, decision):
+            return self._engine.write(proposal, decision)
+
+    # Steps.
+
+    def _reconcile_node(self, node: Node) -> None:
+        state, subject, followed = self._state, node.subject, None
+        if domain := self._own_domain_of(state, node):
+            if domain not in self._assignments:
+                self._assignments[domain] = Assignments(state, domain)
+            followed, self._has_stale_rows = self._follow(self._assignments[domain], node), True
+            if followed.is_changed:
+                self._submit(node, partial(self._write_assignment, node=node))
+        self._set_deadline(node, followed.deadline_ms if followed else None)
+        if node.was_moved:
+            self._has_stale_rows = True
+            if half_moves(state, self._me, subject):
+                self._replica.submit(partial(finish_moves, subject=subject), lambda *_: None)
+            elif late_writes(state, self._me, subject):
+                self._replica.submit(partial(carry_late_writes, subject=subject), lambda *_: None)
+
+    def _write_assignment(self, proposal: Proposal, node: Node) -> None:
+        if domain := self._own_domain_of(proposal, node):
+            followed = self._follow(Assignments(proposal, domain), node)
+            if followed.is_changed:
+                write_assignment(proposal, domain, node.subject, followed.record, self._principal)
+                self._rollouts.checks.trace(self._me, node, followed.record)
+
+    def _follow(self, assignments: Assignments, node: Node) -> Followed:
+        is_heard = node.is_online or node.domain != self._replica.controller.domain
+        return follow(
+            assignments.facts,
+            assignments.domain,
+            node.subject,
+            self._now_ms(),
+            lambda: is_heard,
+            assignments,
+        )
+
+    def _own_domain_of(self, facts: Facts, node: Node) -> str:
+        node_at = find_node(facts, node.subject)
+        domain = node_at.home.domain if node_at else ""
+        return domain if self._state.authority.is_decided_by(self._me, domain) else ""
+
+    # The node link.
+
+    def _serve(self, node: Node) -> None:
+        state, domain = self._state, self._replica.controller.domain
+        placement = PLACEMENT.read(state, domain, node.subject)
+        if placement is None:
+            return
+        if not self._replica.is_up_to_date:
+            self.queue([node])
+            return
+        is_here, is_calling = placement.domain == domain, node.is_online and node.domain == domain
+        self._send_commands(node, is_connected=is_here and is_calling)
+        if not is_here:
+            if is_calling:
+                self._rollouts.redirect(node, placement.domain)
+            return
+        link = LINK_STATE.read(state, domain, node.subject)
+        mode = (
+            connectivity_pb2.CONNECTIVITY_MODE_LIVE
+            if is_calling
+            else connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
+        )
+        if is_calling and ACTUAL_STATE.read(state, domain, node.subject) != node.report:
+            self._record(node, Key(domain, node.subject, ACTUAL_STATE), node.report)
+        elif is_calling:
+            delivered = self._desired.maintained_state(domain, node.name, self._now_ms()).apply
+            self._rollouts.checks.delivering(state, node, delivered)
+            node.receive(delivered)
+        if link is None or link.mode != mode:
+            link = connectivity_pb2.LinkState(mode=mode)
+            link.since.FromMilliseconds(self._now_ms())
+            self._record(node, Key(domain, node.subject, LINK_STATE), link)
+
+    def _send_commands(self, node: Node, *, is_connected: bool) -> None:
+        state, domain = self._state, self._replica.controller.domain
+        for subject in state.subjects_of(domain, "commands"):
+            command = COMMAND.read(state, domain, subject)
+            if command is None or node.name not in command.nodes:
+                continue
+            key = delivery_key(Target(domain, command.command_id, node.name))
+            if state.siblings(key):
+                continue
+            result = command_pb2.DELIVERY_STATE_EXPIRED
+            if is_connected:
+                succeeded = node.run_command(command.command_id)
+                result = (
+                    command_pb2.DELIVERY_STATE_SUCCEEDED
+                    if succeeded
+                    else command_pb2.DELIVERY_STATE_FAILED
+                )
+            elif node.domain == domain and self._now_ms() < command.expire_time.ToMilliseconds():
+                continue
+            self._record(
+                node,
+                key,
+                command_pb2.Delivery(command_id=command.command_id, node=node.name, state=result),
+            )
+
+    def _record(self, node: Node, key: Key, body: Any) -> None:
+        self._submit(node, lambda proposal: proposal.write(*key, body, principal=self._principal))

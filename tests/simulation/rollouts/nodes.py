@@ -1,0 +1,260 @@
+"""A model of the agent: what a node really runs, and how it updates, soaks, falls back and reports (decision 146)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from controller.fleet.twin.configuration_drift import configuration_hash
+from souverix.agent.v1 import action_pb2
+from souverix.v1 import node_pb2
+from souverix.versions import why_irreversible
+from tests.simulation.rollouts.model import (
+    COMPONENTS,
+    CRASHES,
+    FAILS_LATE,
+    FALLS_BACK,
+    VERSION,
+    Spec,
+    Values,
+    component_spec,
+    values_of,
+)
+
+if TYPE_CHECKING:
+    from tests.simulation.rollouts.harness import Rollouts
+
+#: The number of updates that a node reports per component.
+UPDATES_KEPT = 4
+
+_HEALTH_IF_DOWN = {False: node_pb2.RUNTIME_HEALTH_OK, True: node_pb2.RUNTIME_HEALTH_FAILED}
+
+
+@dataclass(slots=True)
+class Component:
+    """One component. The machine image contains version 0 without a configuration."""
+
+    values: Values = field(default_factory=lambda: {VERSION: 0})
+    is_down: bool = False
+    #: The policy whose step took the component down, if any.
+    broken_by: str = ""
+    version_was_declared: bool = False
+    is_configured: bool = False
+    #: The targets that have failed, each with its step ID.
+    failures: list[tuple[Values, str]] = field(default_factory=list)
+    #: Newest first.
+    updates: list[node_pb2.ComponentUpdate] = field(default_factory=list)
+
+    def target(self, part: action_pb2.ResolvedComponent) -> Values:
+        """Returns the values after applying a delivery, which may leave out the version or the configuration."""
+        kept = {VERSION: self.values[VERSION]} if part.HasField("document") else self.values
+        return kept | values_of(part.target_version, part.document)
+
+    def has_failed(self, values: Values, step: str = "") -> bool:
+        """Returns whether a target has failed in a step, by default in any."""
+        return any(values == failed and step in ("", at) for failed, at in self.failures)
+
+
+class Update(NamedTuple):
+    """Components that change together and fall back together."""
+
+    parts: dict[str, action_pb2.ResolvedComponent]
+    targets: Spec
+    #: The ID of the step that the update belongs to, if any.
+    step: str
+    soak_ms: int
+
+    @property
+    def policy(self) -> str:
+        """The resource name of the step's policy, if any."""
+        return "/".join(self.step.split("/")[:4])
+
+
+class Node:
+    """One machine with its agent."""
+
+    def __init__(self, rollouts: Rollouts, name: str, domain: str) -> None:
+        self._rollouts, self._world = rollouts, rollouts.fleet.world
+        self.name, self.subject = name, f"nodes/{name}"
+        #: The domain whose controller the agent connects to.
+        self.domain = domain
+        self.is_online = True
+        self.components = {each: Component() for each in COMPONENTS}
+        self.update: Update | None = None
+        #: Every target that a component was restarted with.
+        self.restarts: list[tuple[str, Values]] = []
+        #: The IDs of the steps whose target ran successfully.
+        self.soaked: set[str] = set()
+        #: Whether each command succeeded, by ID.
+        self.commands: dict[str, bool] = {}
+        self.was_offline = self.was_moved = self.has_failed = self.has_failed_late = False
+        #: When the node was last created, retagged or moved.
+        self.reassigned_ms = 0
+        self.report = node_pb2.ActualState()
+        self._delivered = action_pb2.ResolvedConfig()
+        self.inspect()
+
+    @property
+    def is_down(self) -> bool:
+        """Whether any component is down."""
+        return any(each.is_down for each in self.components.values())
+
+    def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
+        """Accepts the state to maintain."""
+        self._delivered = delivered
+        for name, part in sorted(delivered.components.items()):
+            if part.target_version and not self.components[name].version_was_declared:
+                self.components[name].version_was_declared = True
+                self.inspect()
+        self._start_next()
+
+    def run_command(self, command_id: str) -> bool:
+        """Runs a job's command unless it has already run, and returns whether it succeeded."""
+        if command_id not in self.commands:
+            self._world.trace(f"{self.name} runs command {command_id}")
+            self._rollouts.checks.command_started(self, command_id)
+            fails = self._world.happens(self._rollouts.command_failure_rate)
+            self.commands[command_id] = not fails
+            self.has_failed |= fails
+            self.inspect()
+        return self.commands[command_id]
+
+    def set_online(self, is_online: bool) -> None:
+        """Connects or disconnects the node. An offline node completes its update, but starts no other."""
+        self._world.trace(f"{self.name} is {'online' if is_online else 'offline'}")
+        self.was_offline |= not is_online
+        self.is_online, self._delivered = is_online, action_pb2.ResolvedConfig()
+        self._rollouts.notify_controller(self)
+
+    def repair(self) -> None:
+        """An operator brings failed components back up, and has the agent forget its failed updates."""
+        for component in self.components.values():
+            component.is_down, component.broken_by = False, ""
+            component.failures.clear()
+        self.inspect()
+
+    def inspect(self) -> None:
+        """Creates a new report."""
+        report = node_pb2.ActualState(runtime={"health": _HEALTH_IF_DOWN[self.is_down]})
+        report.report_time.FromMilliseconds(self._next_report_ms())
+        for name, component in self.components.items():
+            spec, is_configured = component_spec(component.values), component.is_configured
+            report.components.add(
+                name=name,
+                version=spec.target_version,
+                configuration=spec.configuration if is_configured else None,
+                config_hash=configuration_hash(spec.configuration) if is_configured else "",
+                health=_HEALTH_IF_DOWN[component.is_down],
+                updates=component.updates,
+                version_was_declared=component.version_was_declared,
+                configuration_was_declared=is_configured,
+            )
+        self.report = report
+        self._rollouts.notify_controller(self)
+
+    def _start_next(self) -> None:
+        if self.update is not None:
+            return
+        parts, terms = self._delivered.components, self._delivered.terms
+        groups = [(list(terms.components), terms.attempt)]
+        groups += [([name], "") for name in sorted(parts) if name not in terms.components]
+        for names, step in groups:
+            targets = {name: self.components[name].target(parts[name]) for name in names}
+            targets = {n: each for n, each in targets.items() if each != self.components[n].values}
+            if not (targets or any(self.components[name].is_down for name in names)):
+                self.soaked.add(step)
+            if targets := {
+                n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)
+            }:
+                self._start(Update(dict(parts), targets, step, terms.soak_time.ToMilliseconds()))
+                return
+
+    def _start(self, update: Update) -> None:
+        self._world.trace(f"{self.name} starts {update.targets} {update.step}")
+        self.update = update
+        for name in update.targets:
+            component, part = self.components[name], update.parts[name]
+            record = node_pb2.ComponentUpdate(
+                version=part.target_version,
+                previous_version=component_spec(component.values).target_version,
+                config_hash=configuration_hash(part.document) if part.HasField("document") else "",
+                attempt=update.step,
+            )
+            record.start_time.FromMilliseconds(self._next_report_ms())
+            component.updates = [record, *component.updates][:UPDATES_KEPT]
+        self._rollouts.checks.update_started(update)
+        self._set_state(update, node_pb2.UPDATE_STATE_APPLYING)
+        self._rollouts.after(self._world.between(30, 300), self._apply, update)
+
+    def _apply(self, update: Update) -> None:
+        if any(self._is_irreversible(name, update.parts[name]) for name in update.targets):
+            self._fail(update, node_pb2.UPDATE_STATE_FAILED)
+            return
+        self.restarts += update.targets.items()
+        if _components_with(update, FALLS_BACK):
+            self._fail(update, node_pb2.UPDATE_STATE_ROLLED_BACK)
+            return
+        crashed = _components_with(update, CRASHES)
+        for name in crashed or update.targets:
+            component = self.components[name]
+            if component.is_down != bool(crashed):
+                component.broken_by = update.policy if crashed else ""
+            component.values, component.is_down = update.targets[name], bool(crashed)
+            component.is_configured |= update.parts[name].HasField("document")
+            component.failures = [e for e in component.failures if e[0] != component.values]
+        if crashed:
+            self._fail(update, node_pb2.UPDATE_STATE_ROLLED_BACK, stuck=crashed)
+        elif update.step:
+            self._set_state(update, node_pb2.UPDATE_STATE_SOAKING)
+            self._rollouts.after(update.soak_ms, self._succeed, update)
+        else:
+            self._succeed(update)
+
+    def _is_irreversible(self, name: str, part: action_pb2.ResolvedComponent) -> bool:
+        running = component_spec(self.components[name].values).target_version
+        return bool(
+            part.target_version
+            and why_irreversible(running, part.target_version, part.irreversible_versions)
+        )
+
+    def _fail(
+        self, update: Update, state: node_pb2.UpdateState, stuck: tuple[str, ...] = ()
+    ) -> None:
+        self._world.trace(f"{self.name} {'is down' if stuck else 'falls back'}")
+        self.update, self.has_failed = None, True
+        for name, values in update.targets.items():
+            self.components[name].failures.append((values, update.step))
+            self.components[name].updates[0].state = (
+                node_pb2.UPDATE_STATE_STUCK if name in stuck else state
+            )
+        self.inspect()
+        self._start_next()
+
+    def _succeed(self, update: Update) -> None:
+        self._world.trace(f"{self.name} is updated")
+        self.update = None
+        self.soaked.add(update.step)
+        self._set_state(update, node_pb2.UPDATE_STATE_SUCCEEDED)
+        for name in _components_with(update, FAILS_LATE):
+            self._rollouts.after(
+                self._world.between(100, 1500), self._fail_late, self.components[name]
+            )
+        self._start_next()
+
+    def _fail_late(self, component: Component) -> None:
+        if FAILS_LATE in component.values.values() and self.update is None:
+            self._world.trace(f"{self.name} fails late")
+            component.is_down = self.has_failed = self.has_failed_late = True
+            self.inspect()
+
+    def _set_state(self, update: Update, state: node_pb2.UpdateState) -> None:
+        for name in update.targets:
+            self.components[name].updates[0].state = state
+        self.inspect()
+
+    def _next_report_ms(self) -> int:
+        return max(self._world.wall_ms, self.report.report_time.ToMilliseconds() + 1)
+
+
+def _components_with(update: Update, value: int) -> tuple[str, ...]:
+    return tuple(name for name, values in update.targets.items() if value in values.values())

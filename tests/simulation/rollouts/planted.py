@@ -1,0 +1,74 @@
+"""Deliberate bugs in the product's rollouts. `tests.simulation.planted` says what each one replaces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from controller.fleet.assignment.rules import id_of
+
+Function = Callable[..., Any]
+
+
+def forget_granted_slots(original: Function) -> Function:
+    return lambda ledger, used: original(replace(ledger, below={}), used)
+
+
+def keep_retired_slots(original: Function) -> Function:
+    return lambda run, parent, children, retired: original(run, parent, children, ())
+
+
+def forget_stragglers(original: Function) -> Function:
+    def choose(history: Any, pinned: str, **options: bool) -> Any:
+        return pinned if history.target is history.stable else original(history, pinned, **options)
+
+    return choose
+
+
+def never_repair(original: Function) -> Function:
+    def choose(history: Any, pinned: str, **options: bool) -> Any:
+        return pinned if options["needs_repair"] else original(history, pinned, **options)
+
+    return choose
+
+
+def pin_hidden_revisions_early(original: Function) -> Function:
+    return lambda *arguments, changes_nothing: original(*arguments, changes_nothing=True)
+
+
+def ignore_pauses(original: Function) -> Function:
+    def choose(history: Any, pinned: str, **options: bool) -> Any:
+        return (
+            id_of(history.target)
+            if options["is_wave_open"]
+            else original(history, pinned, **options)
+        )
+
+    return choose
+
+
+def enroll_on_current(original: Function) -> Function:
+    def pin(node: Any, policies: list[str]) -> None:
+        for policy in policies:
+            node.pin(policy, id_of(node.assignments.histories[policy].current))
+
+    return pin
+
+
+def complete_without_offline_nodes(original: Any) -> Any:
+    return tuple(state for state in original if state != "deferred")
+
+
+def lose_failed_nodes(original: Any) -> Any:
+    return {step: "" if counted == "failed" else counted for step, counted in original.items()}
+
+
+def leave_steps_behind(original: Function) -> Function:
+    return lambda record, is_obsolete: original(
+        record, lambda step: step.command_id or is_obsolete(step)
+    )
+
+
+def wake_all_runs(original: Function) -> Function:
+    return lambda engine, rows, change: engine.runs()

@@ -1,0 +1,423 @@
+"""The actions of users. Each one drafts its write with the product's functions, and retries if it is rejected."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from controller.features.rollouts.status import rollout_message
+from controller.fleet.assignment.membership import move_assigned_node, reassigning
+from controller.fleet.assignment.record import assignment_of, in_progress
+from controller.fleet.facts import exists, timestamp
+from controller.fleet.revisions.controls import control
+from controller.fleet.revisions.edits import domain_views, write_policy
+from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.marks import resumed
+from controller.fleet.rollout.jobs import job_of
+from controller.fleet.twin.node import find_node
+from controller.replica.node_rules import draft_node
+from controller.replica.writes import WriteContext
+from federation.errors import NotFound, WrongState
+from federation.events.aspects import (
+    APPROVAL_REQUIREMENT,
+    ARTIFACT,
+    DESIRED_STATE,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    JOB,
+    NODE_SPEC,
+)
+from federation.rules.authority import Placement
+from federation.writes.proposal import Proposal
+from souverix.client.rollouts import prune_blockers
+from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.revisions_pb2 import ApprovalRequirement
+from souverix.v1 import artifact_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.simulation.rollouts.model import (
+    CANARY,
+    COMPONENTS,
+    MANAGED,
+    NO_WAY_BACK,
+    ROOT,
+    Edit,
+    Policy,
+    component_spec,
+    spec_of,
+)
+from tests.simulation.rollouts.nodes import Node
+
+if TYPE_CHECKING:
+    from tests.simulation.rollouts.harness import Rollouts
+
+AUTHOR, APPROVER = "user:author", "user:approver"
+
+SOAK_MS, TIMEOUT_MS = 200, 4_000
+
+#: How often a user tries a write, and the pause between two tries.
+TRIES, RETRY_MS = 5, 300
+
+CANARY_WAVE = rollout_pb2.RolloutWave(node_filter=f"tags:{CANARY}")
+
+#: New values by key, such as "sip.version". None removes a key.
+Changes = Mapping[str, int | None]
+
+
+def strategy(
+    *waves: rollout_pb2.RolloutWave, budget: int = 1, **fields: Any
+) -> rollout_pb2.RolloutStrategy:
+    """Returns a strategy with the simulation's short soak time and timeout."""
+    result = rollout_pb2.RolloutStrategy(waves=waves, max_unavailable=budget, **fields)
+    result.soak_time.FromMilliseconds(SOAK_MS)
+    result.node_timeout.FromMilliseconds(TIMEOUT_MS)
+    return result
+
+
+class Users:
+    """The users of one fleet."""
+
+    def __init__(self, rollouts: Rollouts) -> None:
+        self._rollouts, self._fleet, self._world = rollouts, rollouts.fleet, rollouts.fleet.world
+        #: The strategy of each policy and job, by resource name. The default has a canary wave and one slot.
+        self.strategies: dict[str, rollout_pb2.RolloutStrategy] = {}
+        #: The policies that were removed from the files, and that `prune` has yet to delete.
+        self.to_prune: set[Policy] = set()
+        #: The resource names of all jobs, and of those that were retried.
+        self.jobs: list[str] = []
+        self.retried_jobs: set[str] = set()
+        #: The components that an override or an unstaged policy has ever declared or withdrawn.
+        self.unstaged_components: set[str] = set()
+        self.approval_domains: set[str] = set()
+
+    # Domains.
+
+    def correct_drift(self) -> None:
+        """Turns on drift correction in the whole fleet."""
+        self._submit(
+            ROOT,
+            partial(_set_domain, domain=ROOT, drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT),
+        )
+
+    def require_approval(self, domain: str) -> None:
+        """Makes a domain require approvals, and waits until all controllers know that."""
+
+        def write(context: WriteContext) -> None:
+            _set_domain(context, domain, requires_approval=True)
+            requirement = ApprovalRequirement(start_time=timestamp(context.proposal.wall_ms))
+            context.write(domain, f"domains/{domain}", APPROVAL_REQUIREMENT, requirement)
+            self.approval_domains.add(domain)
+
+        self._world.trace(f"{domain} requires approvals")
+        self._submit(domain, write)
+        self._rollouts.settle()
+
+    def publish_irreversible_releases(self) -> None:
+        """Creates the artifacts that mark version `NO_WAY_BACK` of each component."""
+
+        def write(context: WriteContext) -> None:
+            for index, name in enumerate(COMPONENTS):
+                spec = artifact_pb2.ArtifactSpec(
+                    component=name,
+                    version=f"{NO_WAY_BACK}.0",
+                    digest=f"sha256:{index:064}",
+                    no_way_back="new schema",
+                )
+                context.write(
+                    ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True)
+                )
+                context.write(ROOT, f"artifacts/{name}", ARTIFACT, spec)
+
+        self._submit(ROOT, write)
+
+    # Policies.
+
+    def edit(
+        self,
+        policy: Policy,
+        changes: Changes,
+        *,
+        at: str = "",
+        tag: str = "",
+        staged: bool | None = None,
+        **fields: Any,
+    ) -> None:
+        """Creates or edits a policy. A new policy is staged and selects all nodes.
+
+        `at` is the domain whose controller accepts the write, under autonomy unless it is the master-of-record.
+        """
+        own = self.strategies.setdefault(policy.name, strategy(CANARY_WAVE))
+
+        def write(context: WriteContext) -> None:
+            spec = policy.read(context.proposal) or policy_pb2.PolicySpec(
+                tags=[MANAGED], strategy=own
+            )
+            _apply(spec, changes)
+            spec.tags[0] = tag or spec.tags[0]
+            for name, value in fields.items():
+                setattr(spec, name, value)
+            if staged:
+                spec.strategy.CopyFrom(own)
+            elif staged is not None:
+                spec.ClearField("strategy")
+            self._write_policy(context, policy, spec)
+
+        self._submit(policy.owner, write, at)
+
+    def delete(self, policy: Policy) -> None:
+        """Deletes a policy without waiting for others."""
+        self._submit(policy.owner, partial(self._write_policy, policy=policy, spec=None))
+
+    def rename(self, old: Policy, new: Policy) -> None:
+        """Applies files in which a policy has an unused name. The old policy stays until `prune` deletes it."""
+
+        def write(context: WriteContext) -> None:
+            if old not in self.to_prune and (spec := old.read(context.proposal)):
+                self._write_policy(context, new, spec)
+                self.to_prune.add(old)
+
+        self.strategies[new.name] = self.strategies[old.name]
+        self._submit(old.owner, write)
+
+    def prune(self) -> None:
+        """Repeats `apply --prune`, which deletes the renamed policies that no other policy holds back."""
+        for policy in sorted(self.to_prune):
+            self._submit(policy.owner, partial(self._prune, policy=policy))
+
+    def control(self, policy: Policy, action: str, *, skip_waves: bool = False) -> None:
+        """Runs a `rollout` command such as "pause", unless the rollout's state does not allow it."""
+        request = rollout_pb2.ControlRolloutRequest(
+            action=f"ROLLOUT_ACTION_{action.upper()}", skip_waves=skip_waves
+        )
+
+        def write(context: WriteContext) -> None:
+            proposal, user = context.proposal, APPROVER if action == "approve" else AUTHOR
+            history = history_of(proposal, *policy)
+            if action == "approve" and not any(
+                e.awaits_approval for e in domain_views(proposal, history)
+            ):
+                return
+            with suppress(WrongState, NotFound), self._recording(proposal, policy):
+                revision = control(
+                    proposal, context.write, history, request, user, proposal.wall_ms
+                )
+                self._world.trace(f"{action} {policy.name} {revision}")
+                if action == "approve":
+                    self._rollouts.edits[policy][revision].is_approved = True
+
+        self._submit(policy.owner, write)
+
+    def _prune(self, context: WriteContext, policy: Policy) -> None:
+        proposal = context.proposal
+        history = history_of(proposal, *policy)
+        declared = {
+            name for e in (history.latest, history.stable) if e for name in e.spec.components
+        }
+        others = [
+            (other.name, set(spec.components), status.complete)
+            for other in self._rollouts.edits
+            if other.owner == policy.owner and other not in self.to_prune
+            if (spec := other.read(proposal)) and (status := rollout_message(proposal, other.name))
+        ]
+        if policy in self.to_prune and not prune_blockers(declared, others):
+            self._write_policy(context, policy, None)
+
+    def _write_policy(
+        self, context: WriteContext, policy: Policy, spec: policy_pb2.PolicySpec | None
+    ) -> None:
+        self.to_prune.discard(policy)
+        if spec is not None or policy.read(context.proposal) is not None:
+            with self._recording(context.proposal, policy):
+                write_policy(
+                    context.proposal,
+                    *policy,
+                    spec,
+                    principal=AUTHOR,
+                    unconfirmed=context.unconfirmed,
+                )
+
+    @contextmanager
+    def _recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
+        """Adds the revision that the block drafts, if any, to the model."""
+        yield
+        latest, spec = history_of(proposal, *policy).latest, policy.read(proposal)
+        edits = self._rollouts.edits.setdefault(policy, {})
+        if latest is None or latest.id in edits:
+            return
+        edits[latest.id] = Edit(spec, self._world.now_ms, set(self.approval_domains))
+        self._fleet.history.figures.rollouts += latest.is_staged
+        if not latest.is_staged:
+            self.unstaged_components.update(*(spec_of(each.spec) for each in edits.values()))
+        settings = (
+            f"{spec.tags} priority={spec.priority} enforced={spec.enforced}" if spec else "deleted"
+        )
+        self._world.trace(
+            f"{proposal.state.controller} writes {policy.name} {latest.id}: "
+            f"{spec_of(spec)} {settings} staged={latest.is_staged}"
+        )
+
+    # Jobs.
+
+    def create_job(self, domain: str, job_strategy: rollout_pb2.RolloutStrategy) -> None:
+        """Creates a job that restarts a component on all nodes of a subtree."""
+        subject = f"jobs/j{len(self.jobs)}"
+        self.jobs.append(name := f"domains/{domain}/{subject}")
+        self.strategies[name] = job_strategy
+        spec = job_pb2.JobSpec(
+            action={"restart": {"component": COMPONENTS[0]}},
+            node_filter=f"tags:{MANAGED}",
+            strategy=job_strategy,
+        )
+
+        def write(context: WriteContext) -> None:
+            if not exists(context.proposal, domain, subject):
+                existence = facts_pb2.Existence(
+                    exists=True, time=timestamp(context.proposal.wall_ms)
+                )
+                context.write(domain, subject, EXISTENCE, existence)
+                context.write(domain, subject, JOB, spec)
+
+        self._submit(domain, write)
+
+    def retry_job(self, name: str) -> None:
+        """Repeats a job on the nodes where it failed."""
+
+        def write(context: WriteContext) -> None:
+            if job := job_of(context.proposal, name):
+                key, marks = resumed(context.proposal, job.rollout, retry=True)
+                context.write(*key, marks)
+
+        self.retried_jobs.add(name)
+        self._submit(name.split("/")[1], write)
+
+    # Nodes.
+
+    def add_node(self, domain: str, *tags: str) -> Node:
+        """Creates a node."""
+        nodes = self._rollouts.nodes
+        node = Node(self._rollouts, f"m{len(nodes)}", domain)
+        nodes[node.name] = node
+
+        def write(context: WriteContext) -> None:
+            draft_node(
+                context, domain, node.subject, node_pb2.NodeSpec(tags=[MANAGED, *tags]), None
+            )
+            self._reassigned(node, f"joins {domain} with tags {tags}")
+            self._rollouts.checks.node_created(context.proposal, domain, node)
+
+        self._submit(domain, write)
+        return node
+
+    def retag(self, node: Node, *tags: str) -> None:
+        """Replaces a node's tags, except that a canary remains one."""
+
+        def write(context: WriteContext, domain: str) -> None:
+            spec = NODE_SPEC.read(context.proposal, domain, node.subject) or node_pb2.NodeSpec()
+            spec.tags[:] = [MANAGED, *tags, *{CANARY}.intersection(spec.tags)]
+            with reassigning(context.proposal, domain, node.subject, AUTHOR):
+                context.write(domain, node.subject, NODE_SPEC, spec)
+            self._reassigned(node, f"gets tags {tags}")
+
+        self._submit_for(node, write)
+
+    def override(self, node: Node, changes: Changes) -> None:
+        """Edits a node's override."""
+
+        def write(context: WriteContext, domain: str) -> None:
+            desired = (
+                DESIRED_STATE.read(context.proposal, domain, node.subject)
+                or node_pb2.DesiredState()
+            )
+            _apply(desired, changes)
+            context.write(domain, node.subject, DESIRED_STATE, desired)
+            self.unstaged_components.update(desired.components)
+            self._world.trace(f"{node.name} gets the override {spec_of(desired)}")
+
+        self._submit_for(node, write)
+
+    def move(self, node: Node, domain: str) -> None:
+        """Moves a node to another domain, unless the root knows that the node is updating."""
+
+        def write(context: WriteContext) -> None:
+            proposal = context.proposal
+            source = _domain_of(proposal, node)
+            if domain not in proposal.state.authority.records:
+                raise NotFound(f"{domain} does not exist yet")
+            if in_progress(assignment_of(proposal, source, node.subject)):
+                raise WrongState(f"{node.name} is updating")
+            if source != domain:
+                self._rollouts.checks.node_moving(proposal.state, node)
+                move_assigned_node(proposal, node.subject, source, domain, principal=AUTHOR)
+                node.was_moved = True
+                self._reassigned(node, f"moves from {source} to {domain}")
+
+        self._submit(ROOT, write)
+
+    def _reassigned(self, node: Node, description: str) -> None:
+        node.reassigned_ms = self._world.now_ms
+        self._world.trace(f"{node.name} {description}")
+
+    # Writes.
+
+    def _submit_for(self, node: Node, write: Callable[[WriteContext, str], None]) -> None:
+        domain = node.domain
+
+        def write_if_present(context: WriteContext) -> None:
+            if _domain_of(context.proposal, node) == domain:
+                write(context, domain)
+
+        self._submit(domain, write_if_present)
+
+    def _submit(
+        self, domain: str, write: Callable[[WriteContext], None], at: str = "", tries: int = TRIES
+    ) -> None:
+        """Writes at the controller of `at`, or else at one that considers itself the master-of-record of `domain`."""
+
+        def decide(proposal: Proposal) -> None:
+            me = proposal.identity
+            place = proposal.state.authority.decide_write(
+                me.controller, me.domain, domain, link_up=not at
+            ).place
+            if place is Placement.FORWARD:
+                raise WrongState(f"another controller is the master-of-record of {domain}")
+            write(WriteContext(proposal, AUTHOR, place is Placement.LOCAL_UNCONFIRMED))
+
+        def done(value: None, error: Exception | None) -> None:
+            if error is not None and tries > 1:
+                self._rollouts.after(RETRY_MS, self._submit, domain, write, at, tries - 1)
+
+        leaders = [
+            leader
+            for each in self._fleet.controllers
+            if (leader := each.leader)
+            if (
+                each.domain == at if at else leader.state.authority.is_decided_by(each.name, domain)
+            )
+        ]
+        if leaders:
+            self._world.chance.choice(leaders).submit(decide, done)
+        else:
+            done(None, NotFound(f"{domain} has no master-of-record"))
+
+
+def _apply(source: policy_pb2.PolicySpec | node_pb2.DesiredState, changes: Changes) -> None:
+    for path, value in changes.items():
+        component, key = path.split(".")
+        merged = {**spec_of(source).get(component, {}), key: value}
+        source.components.pop(component, None)
+        if values := {name: each for name, each in merged.items() if each is not None}:
+            source.components[component].CopyFrom(component_spec(values))
+
+
+def _set_domain(context: WriteContext, domain: str, **fields: Any) -> None:
+    spec = (
+        DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}") or domain_pb2.DomainSpec()
+    )
+    spec.MergeFrom(domain_pb2.DomainSpec(**fields))
+    context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
+
+
+def _domain_of(proposal: Proposal, node: Node) -> str:
+    if (node_at := find_node(proposal, node.subject)) is None:
+        raise NotFound(f"{node.name} does not exist")
+    return node_at.home.domain

@@ -1,0 +1,308 @@
+"""Histories that fail under a rejected design of rollouts (decision 143). Each docstring names that design."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from controller.features.rollouts.counts import NODE_STATES, total
+from controller.fleet.revisions.history import PolicyHistory, history_of
+from souverix.v1 import domain_pb2, rollout_pb2
+from tests.simulation.faults import Faults
+from tests.simulation.fleet import TICK_MS, Fleet
+from tests.simulation.rollouts.at_rest import AtRest
+from tests.simulation.rollouts.harness import MAX_TICKS, Rollouts
+from tests.simulation.rollouts.model import (
+    CANARY,
+    CRASHES,
+    FALLS_BACK,
+    NO_WAY_BACK,
+    ROOT,
+    VERSION,
+    Policy,
+)
+from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.users import Changes, strategy
+from tests.simulation.world import World
+
+#: The first two zones are their own master-of-record. The root is that of the third.
+A, B, C = "d1", "d2", "d3"
+
+SIP, TRIAL, DEFAULTS, RENAMED = (
+    Policy(ROOT, each) for each in ("sip", "trial", "defaults", "voice")
+)
+SITE = Policy(C, "site")
+
+
+class Story(Rollouts):
+    """A root and three zones with one node each, of which `a` is the canary. Drift correction is on."""
+
+    def __init__(self) -> None:
+        super().__init__(fleet := Fleet(World(0), parents=[0, 0, 0, 0]))
+        for each in fleet.children:
+            each.first_master = fleet.root.name if each.domain == C else each.name
+            each.first_strategy, each.skew_ms = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS, 0
+            each.autonomy.can_operate_isolated = True
+        fleet.start()
+        Faults(fleet).heal()
+        self.settle()
+        self.users.correct_drift()
+        self.a, self.b, self.c = (
+            self.users.add_node(A, CANARY),
+            self.users.add_node(B),
+            self.users.add_node(C),
+        )
+        self.settle()
+
+    def roll_out(self, policy: Policy, changes: Changes, **settings: Any) -> None:
+        """Edits a policy, and waits until the fleet is at rest."""
+        self.users.edit(policy, changes, **settings)
+        self.settle()
+
+    def control(self, policy: Policy, action: str) -> None:
+        """Runs a `rollout` command, and waits until the fleet is at rest."""
+        self.users.control(policy, action)
+        self.settle()
+
+    def run_until(self, condition: Callable[[], object]) -> None:
+        """Runs the fleet until the moment at which a condition becomes true."""
+        world = self.fleet.world
+        for _ in range(MAX_TICKS):
+            self.fleet.tick()
+            for _ in range(TICK_MS):
+                world.run_until(world.now_ms + 1)
+                if condition():
+                    return
+        pytest.fail("the condition never became true")
+
+    def reconnect(self) -> None:
+        """Ends all partitions, and checks the fleet at rest."""
+        self.heal()
+        AtRest(self).check()
+
+    def history(self, policy: Policy) -> PolicyHistory:
+        """Returns a policy's history at the root."""
+        return history_of(self.replica().state, *policy)
+
+    def running(self, key: str = VERSION, component: str = "sip") -> list[int | None]:
+        """Returns one value of each node."""
+        return [node.components[component].values.get(key) for node in self.nodes.values()]
+
+
+def restarts(node: Node, key: str = VERSION) -> list[int | None]:
+    """Returns one value of each of a node's restarts."""
+    return [values.get(key) for _, values in node.restarts]
+
+
+@pytest.fixture
+def story() -> Story:
+    story = Story()
+    story.roll_out(SIP, {"sip.version": 1, "sip.password": 2})
+    assert story.running() == [1, 1, 1]
+    return story
+
+
+def test_a_bad_version_that_a_deleted_trial_uncovers_stops_at_the_canary(story: Story) -> None:
+    """A revision that changes no node is stable at once."""
+    story.roll_out(TRIAL, {"sip.version": 1}, priority=1)
+    story.users.delete(TRIAL)
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    assert story.running() == [CRASHES, 1, 1]
+
+
+def test_a_hidden_revision_waits_for_its_wave(story: Story) -> None:
+    """A step that changes nothing never needs a wave."""
+    story.users.override(story.b, {"sip.version": 3})
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    story.users.override(story.b, {"sip.version": None})
+    story.settle()
+    assert story.running() == [CRASHES, 1, 1]
+
+
+def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
+    """The canary percentage widens until it includes an available node."""
+    story.users.strategies[TRIAL.name] = strategy(rollout_pb2.RolloutWave(percent=1), budget=3)
+    story.partition(A)
+    story.partition(B)
+    story.roll_out(TRIAL, {"sip.version": CRASHES})
+    story.reconnect()
+    assert story.running() == [1, 1, CRASHES]
+    assert [total([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves] == [
+        1,
+        2,
+    ]
+
+
+def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> None:
+    """A failed step restores the previous pin."""
+    story.roll_out(SIP, {"sip.password": FALLS_BACK}, staged=False)
+    story.roll_out(TRIAL, {"sip.port": FALLS_BACK}, staged=False)
+    story.users.edit(SIP, {"sip.password": 3}, staged=True)
+    story.roll_out(TRIAL, {"sip.port": 4}, staged=True)
+    assert (story.running("password"), story.running("port")) == ([3, 3, 3], [4, 4, 4])
+    AtRest(story).check_finished()
+
+
+def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: Story) -> None:
+    """A node that is down waits for its wave."""
+    story.a.set_online(False)
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    assert sorted(story.running()[1:], key=str) == [1, CRASHES]
+    story.a.set_online(True)
+    story.roll_out(SIP, {"sip.version": 2})
+    assert story.running() == [2, 2, 2]
+
+
+def test_a_concurrent_edit_that_repeats_earlier_content_becomes_stable(story: Story) -> None:
+    """The revision ID is a hash of parent and content."""
+    story.roll_out(SITE, {"db.version": 1})
+    story.partition(C)
+    story.roll_out(SITE, {"db.version": 2}, staged=False)
+    story.roll_out(SITE, {"db.version": 3})
+    story.roll_out(SITE, {"db.version": 2}, staged=False, at=C)
+    story.reconnect()
+    history = story.history(SITE)
+    assert len({each.id for each in history.revisions}) == 4
+    assert history.stable is history.current
+    assert story.running(component="db") == [0, 0, 2]
+
+
+def test_removing_the_strategy_does_not_unstage_a_concurrent_edit(story: Story) -> None:
+    """Removing the strategy applies immediately."""
+    story.users.add_node(C, CANARY)
+    story.roll_out(SITE, {"db.version": 1})
+    story.partition(C)
+    story.roll_out(SITE, {}, staged=False)
+    story.roll_out(SITE, {"db.version": CRASHES}, at=C)
+    story.reconnect()
+    assert story.running(component="db") == [0, 0, 1, CRASHES]
+
+
+def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: Story) -> None:
+    """An abort is always final."""
+    story.users.strategies[TRIAL.name] = strategy(budget=3, on_failure="abort")
+    for node in (story.a, story.c):
+        story.users.override(node, {"sip.port": 1})
+    story.settle()
+    story.users.edit(TRIAL, {"sip.version": 2, "sip.port": FALLS_BACK})
+    story.run_until(lambda: story.b.update)
+    story.partition(B)
+    story.settle()
+    assert history_of(story.replica(B).state, *TRIAL, B).target is None
+    story.reconnect()
+    assert story.running() == [2, 1, 2]
+    assert AtRest(story).statuses[TRIAL.name].state == rollout_pb2.ROLLOUT_STATE_PAUSED
+
+
+def test_an_unrelated_pause_does_not_block_a_deletion(story: Story) -> None:
+    """A node waits for other policies before it leaves a deleted one."""
+    story.roll_out(TRIAL, {"sip.version": 2})
+    story.users.edit(SIP, {"sip.password": 3})
+    story.control(SIP, "pause")
+    story.users.delete(TRIAL)
+    story.settle()
+    assert story.running() == [1, 1, 1]
+
+
+def test_an_unstaged_rename_that_awaits_approval_keeps_the_password(story: Story) -> None:
+    """A node waits for other policies before it leaves a deleted one, and `apply` prunes at once."""
+    story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 1})
+    story.roll_out(SIP, {}, staged=False)
+    story.users.require_approval(ROOT)
+    story.users.rename(SIP, RENAMED)
+    story.settle()
+    story.users.prune()
+    story.control(SIP, "approve")
+    assert story.running("password") == [2, 2, 2]
+
+
+def test_a_renamed_policy_is_pruned_only_when_all_nodes_hold_the_new_one(story: Story) -> None:
+    """`apply` prunes as soon as the new policy is stable."""
+    story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 1})
+    story.b.set_online(False)
+    story.users.rename(SIP, RENAMED)
+    story.roll_out(RENAMED, {"sip.version": 2})
+    story.users.prune()
+    story.settle()
+    assert story.history(RENAMED).stable is story.history(RENAMED).latest
+    assert story.history(SIP).spec is not None
+
+    story.b.set_online(True)
+    story.settle()
+    story.users.prune()
+    AtRest(story).check_finished()
+    assert restarts(story.b, "password") == [2, 2]
+
+
+def test_a_node_that_joins_during_a_pause_and_a_rename_gets_stable(story: Story) -> None:
+    """New nodes wait for paused or unfinished policies."""
+    story.control(SIP, "pause")
+    story.partition(A)
+    story.users.rename(SIP, RENAMED)
+    story.control(RENAMED, "pause")
+    node = story.users.add_node(B)
+    story.settle()
+    assert node.restarts == [("sip", {"version": 1, "password": 2})]
+
+
+def test_any_policy_can_lower_a_version(story: Story) -> None:
+    """Only the policy that supplied a version may lower it."""
+    story.users.retag(story.b, "trial")
+    story.roll_out(TRIAL, {"sip.version": 3}, tag="trial")
+    story.roll_out(SITE, {"sip.version": 4})
+    assert story.running() == [1, 3, 4]
+    story.users.retag(story.b)
+    story.settle()
+    assert story.running() == [1, 1, 4]
+    story.roll_out(SIP, {}, enforced=True)
+    assert story.running() == [1, 1, 1]
+
+
+def test_a_guarded_component_does_not_hold_back_another(story: Story) -> None:
+    """A guarded component holds back those that change with it."""
+    story.users.publish_irreversible_releases()
+    story.settle()
+    story.roll_out(SIP, {"sip.version": NO_WAY_BACK})
+    story.roll_out(SIP, {"sip.version": 1, "db.version": 2})
+    story.users.override(story.b, {"db.version": 3})
+    story.settle()
+    assert (story.running(), story.running(component="db")) == ([NO_WAY_BACK] * 3, [2, 3, 2])
+
+
+def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: Story) -> None:
+    """There are no pins: a node runs current in its wave, and otherwise stable."""
+    story.users.edit(SIP, {"sip.version": 2})
+    story.run_until(lambda: story.running().count(2) == 2)
+    story.roll_out(SIP, {"sip.version": 3})
+    assert sorted(map(restarts, (story.b, story.c)), key=len) == [[1, 3], [1, 2, 3]]
+
+
+def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: Story) -> None:
+    """There is no rule 2."""
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    story.users.control(SIP, "abort")
+    story.users.edit(SIP, {"sip.version": 2})
+    story.control(SIP, "pause")
+    assert restarts(story.a) == [1, CRASHES, 1]
+
+
+def test_a_new_tag_does_not_bring_a_paused_revision(story: Story) -> None:
+    """A retagged node keeps its pins."""
+    story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 2})
+    story.users.retag(story.b, "trial")
+    story.roll_out(SIP, {"sip.version": CRASHES}, tag="trial")
+    story.users.retag(story.a, "trial")
+    story.settle()
+    assert story.running() == [1, CRASHES, 1]
+
+
+def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
+    """A move does not wait for the destination."""
+    story.partition(B)
+    story.roll_out(SIP, {"sip.version": 2})
+    story.users.move(story.a, B)
+    story.settle()
+    story.reconnect()
+    assert (story.a.domain, restarts(story.a)) == (B, [1, 2])
