@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from controller.fleet.revisions.edits import write_policy
 from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, policy_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
@@ -27,8 +27,7 @@ async def declare_version(controller: Controller, version: str, **configuration:
     spec = policy_pb2.PolicySpec(version=f"policy-{version}", components=app(version))
     if configuration:
         spec.components["app"].configuration.update(configuration)
-    existence = facts_pb2.Existence(exists=True)
-    await write(controller, "policies/base", existence=existence, policy=spec)
+    await controller.submit(lambda p: write_policy(p, ROOT, "base", spec, principal="user:test"))
 
 
 async def write(controller: Controller, subject: str, domain: str = ROOT, **aspects: Any) -> None:

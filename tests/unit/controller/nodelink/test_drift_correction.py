@@ -8,13 +8,14 @@ from typing import Any
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
+from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
-from tests.components import app
+from tests.components import app, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
@@ -57,32 +58,34 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
         "base",
         "policy-1.0.0",
     )
-    assert first.document["log"] == "info"
+    assert first.components["app"].document["log"] == "info"
     await declare_version(served, "2.0.0", log="info")
     assert (await desired(agent)).components["app"].target_version == "2.0.0"
     own = node_pb2.DesiredState(components=app("2.1.0"))
     await write(served, "nodes/n1", desired_state=own)
     assert (await desired(agent)).components["app"].target_version == "2.1.0"
-    await write(served, "policies/base", existence=facts_pb2.Existence(exists=False))
-    assert await desired(agent) == action_pb2.ResolvedConfig(target_version="2.1.0")
+    await served.submit(lambda p: write_policy(p, ROOT, "base", None, principal="user:test"))
+    expected = action_pb2.ResolvedConfig(components={"app": {"target_version": "2.1.0"}})
+    assert await desired(agent) == expected
 
 
-async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its_first_report(
+async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(
     served: Controller,
 ) -> None:
-    await correct(served)
-    await declare_version(served, "2.0")
     spec = artifact_pb2.ArtifactSpec(
-        component="gateway", version="2.0", digest=f"sha256:{'1' * 64}"
+        component="app", version="2.0", digest=f"sha256:{'1' * 64}", no_way_back="new schema"
     )
     await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
+    await write(
+        served, "nodes/n1", actual_state=node_pb2.ActualState(components=running_app("2.0"))
+    )
+    await correct(served)
+    await declare_version(served, "1.1")
     agent = ScriptedAgent(served)
-    await agent.greet(has_desired_state=True)
-    assert await desired(agent) == action_pb2.ResolvedConfig()
-    first = report(1, "1.0")
-    first.actual_state.components.add(name="gateway")
-    await agent.say(report=first)
-    assert (await desired(agent)).payload_digest == spec.digest
+    await agent.greet()
+    assert not (await desired(agent)).components
+    await agent.say(report=report(1, "1.0"))
+    assert (await desired(agent)).components["app"].target_version == "1.1"
 
 
 async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: Controller) -> None:

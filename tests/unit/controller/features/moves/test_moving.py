@@ -12,7 +12,9 @@ from controller.config.moved import after_moves, read_moves
 from controller.features.moves import switch
 from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
+from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import exists, home_of
+from controller.fleet.revisions.history import history_of
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
@@ -78,6 +80,27 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     events = (await call(root, "ListNodeEvents", name="nodes/n1")).events
     assert {event.domain for event in events} == {"zone", "zone-b"}
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
+
+
+async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tree: Tree) -> None:
+    root, domains = tree["global"], ("a", "b", "zone")
+    for domain in domains:
+        spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
+        await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
+    await until(lambda: all(history_of(root.state, each, "sip").stable for each in domains))
+    await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
+    assert set(DesiredStates(tree["zone"].state).of("zone", "n9").components) - {"app"} == {
+        "a",
+        "zone",
+    }
+    await call(root, "StartMove", **MOVE)
+    await stopped_for_the_switch(tree["zone"])
+    successor = await start_successor(tree)
+    await move_when(root, "DONE")
+    assert set(DesiredStates(successor.state).of("zone-b", "n9").components) - {"app"} == {
+        "b",
+        "zone",
+    }
 
 
 async def test_a_site_moves_twice_also_directly_below_the_coordinator(tree: Tree) -> None:
