@@ -13,6 +13,7 @@ FIELDS = {
     "mode": "connectivity",
     "domain": "domain",
     "version": "version",
+    "components": "component",
     "policy": "policy",
     "component_type": "component type",
     "phase": "phase",

@@ -19,7 +19,6 @@ from souverix import v1
 from souverix.client import Client
 from souverix.console.pages.node import DECLARED_ASPECTS
 from souverix.v1 import artifact_pb2, node_pb2
-from tests.components import app_state
 
 #: The messages and enums of the API.
 MESSAGES = {
@@ -64,7 +63,7 @@ class Figures:
 
     def version(self, domain: str, version: str = "") -> int:
         nodes = self._rows("ListNodes", domain)
-        return sum(app_state(each.actual_state).version == version for each in nodes)
+        return sum(each.actual_state.reported_version == version for each in nodes)
 
     def domain(self, domain: str, field: str) -> Any:
         reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")

@@ -320,7 +320,7 @@ def bound_site(stage: Stage) -> Stage:
     ("entry", "button", "field", "limit"),
     [
         ("Policies", "Create policy", "Versions", "change policies"),
-        ("Rollouts", "Start rollout", "Version", "set versions"),
+        ("Rollouts", "Create policy", "Versions", "change policies"),
     ],
 )
 def test_what_a_site_may_not_do_alone_is_refused_with_its_reason(
@@ -328,7 +328,7 @@ def test_what_a_site_may_not_do_alone_is_refused_with_its_reason(
 ) -> None:
     with opened(browser, bound_site.console(MINE_ADMIN)) as page:
         job = Job(page)
-        job.sees(f"{MINE} is cut off from {REGION}", f"may not {limit}")
+        job.sees(f"{MINE} is cut off from {REGION}", f"may not {limit}", "may not set versions")
         job.open(entry)
         job.click(button)
         job.field("Name").fill("forbidden")
