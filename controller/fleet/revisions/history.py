@@ -33,7 +33,7 @@ from federation.events.aspects import (
     ROLLOUT_MARKS,
 )
 from federation.events.codec import Write
-from federation.events.identifiers import B, Key
+from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import Siblings
 from federation.state.scan import Scan
 from federation.state.state import State
@@ -43,7 +43,7 @@ from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The aspects that change a history, besides the existence of policies and the specs of domains.
-REVISION_ASPECTS: Final = frozenset(
+REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
     {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, APPROVAL_REQUIREMENT}
 )
 

@@ -14,7 +14,7 @@ from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import exists, home_of
-from controller.fleet.revisions.history import history_of
+from controller.fleet.rollout.runs import Run
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
@@ -87,7 +87,8 @@ async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tre
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
         await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
-    await until(lambda: all(history_of(root.state, each, "sip").stable for each in domains))
+    runs = [Run(each, each, "policies/sip").key_in(each) for each in domains]
+    await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).of("zone", "n9").components) - {"app"} == {
         "a",
