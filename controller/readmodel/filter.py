@@ -301,7 +301,7 @@ def _labels(field: Field, key: str, comparison: Comparison, comparator: str) -> 
 
 
 def _of_values(field: Field, test: Test) -> Filter:
-    predicate = CachedPredicate(lambda value: test(field.value_in(value)))
+    predicate = CachedPredicate[Any](lambda value: test(field.value_in(value)))
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         mask: Mask = predicate.where(snapshot.columns.values[field.column])[

@@ -12,7 +12,7 @@ from controller.fleet.facts import exists, home_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
-from controller.readmodel.columns import CachedPredicate
+from controller.readmodel.columns import CachedPredicate, Interner
 from controller.readmodel.live_columns import LiveColumns
 from federation.state import names
 from federation.state.scan import Scan
@@ -42,13 +42,12 @@ def samples_for(
     rows = np.flatnonzero(is_current)
     tagged = _has_all_tags(frozenset(policy.spec.tags)).where(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
-    names_policy = np.isin(
-        columns.column("named_policy", rows),
-        columns.values["named_policy"].existing_codes([policy.policy]),
-    )
-    rows, kinds = rows[has_tags | names_policy], has_tags[has_tags | names_policy].astype(np.int64)
-    for name in ("domain", "named_policy"):
-        kinds = kinds * len(columns.values[name]) + columns.column(name, rows)
+    named = Interner("")
+    codes = np.array([named.code(name) for name, _ in columns.values["declared"].values])
+    named_policies = codes[columns.column("declared", rows)]
+    can_apply = has_tags | (named_policies == named.code(policy.policy))
+    kinds = (columns.column("domain", rows) * np.int64(len(named)) + named_policies) * 2 + has_tags
+    rows, kinds = rows[can_apply], kinds[can_apply]
     facts = Scan(state)
     for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
         node_at = find_node(facts, subject)

@@ -42,6 +42,7 @@ from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.component_views import (
     ByComponent,
     by_component,
+    reported_versions,
     target_versions,
     viewed_component,
 )
@@ -149,17 +150,18 @@ class NodeSummary(NamedTuple):
         Field("actual_state.components.config_hash", "config_hash", part=1, per_component=True),
         Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
     ] = ((), (), "")
-    #: These two are from the node's override.
-    named_policy: Annotated[str, Field("desired_state.policy", "declared_policy", copied=True)] = ""
-    declared_versions: Annotated[
-        ByComponent,
+    #: The policy and the versions in the node's override.
+    declared: Annotated[
+        tuple[str, ByComponent],
+        Field("desired_state.policy", "declared_policy", part=0),
         Field(
             "desired_state.components.target_version",
             "declared_version",
             compared_as=_VERSION,
+            part=1,
             per_component=True,
         ),
-    ] = ()
+    ] = ("", ())
     #: From here to `policy_updates`: the fields of `Comparison`.
     target_versions: Annotated[
         ByComponent,
@@ -304,7 +306,7 @@ def summarise(
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
-    if NODE_ASSIGNMENT in winners:
+    if winners.get(NODE_ASSIGNMENT) is not None:
         record = assignment_of(facts, domain, subject)
         fields["steps"] = outline_of(record)
         fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
@@ -422,7 +424,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         fields["phase"] = shown_lifecycle(lifecycle, actual).phase
     component_type = spec.component_type if spec is not None else ""
     if (desired := bodies.get(DESIRED_STATE)) is not None:
-        fields["declared_versions"] = target_versions(desired, component_type, actual)
+        fields["declared"] = desired.policy, target_versions(desired, component_type, actual)
     registered = (spec or NODE_SPEC.message()).hardware
     inventory = bodies.get(INVENTORY) or INVENTORY.message()
     fields["reported_serial_hash"] = hash_of(inventory.hardware.serial)
@@ -463,9 +465,9 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
 
 def _release(actual: node_pb2.ActualState, component_type: str) -> Release:
     viewed = viewed_component(component_type, actual)
-    versions = {each.name: each.version for each in actual.components}
+    versions = reported_versions(component_type, actual)
     hashes = {each.name: each.config_hash for each in actual.components if each.config_hash}
-    return by_component(versions, viewed), by_component(hashes, viewed), actual.policy_version
+    return versions, by_component(hashes, viewed), actual.policy_version
 
 
 def _measured(facts: Facts, domain: str, subject: str, write: Write) -> dict[str, Any]:

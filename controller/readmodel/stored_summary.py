@@ -16,11 +16,11 @@ _TUPLES = ("tags", "hardware", "applying_policies", "drift_kinds")
 _tuples_of = attrgetter(*_TUPLES)
 
 #: Tuples of pairs, stored as flat repeated fields.
-_PAIRS = ("labels", "declared_versions", "target_versions")
+_PAIRS = ("labels", "target_versions")
 _pairs_of = attrgetter(*_PAIRS)
 
 #: Fields whose stored form differs. `pack` and `unpack` convert them.
-_CONVERTED = ("domain", *_TUPLES, *_PAIRS, "release", "installed")
+_CONVERTED = ("domain", *_TUPLES, *_PAIRS, "declared", "release", "installed")
 
 _PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
 _plain_of = attrgetter(*_PLAIN)
@@ -54,6 +54,8 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
     fields.update(zip(_PAIRS, map(_flat, _pairs_of(summary)), strict=True))
     versions, config_hashes, policy_version = summary.release
     return snapshot_pb2.StoredSummary(
+        named_policy=summary.declared[0],
+        declared_versions=_flat(summary.declared[1]),
         reported_versions=_flat(versions),
         config_hashes=_flat(config_hashes),
         policy_version=policy_version,
@@ -75,6 +77,7 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
         domain,
         *map(tuple, _tuples_of(stored)),
         *map(_paired, _pairs_of(stored)),
+        (stored.named_policy, _paired(stored.declared_versions)),
         (_paired(stored.reported_versions), _paired(stored.config_hashes), stored.policy_version),
         tuple(map(Installed, installed, installed, installed)),
     ]

@@ -7,7 +7,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.fleet.facts import set_time
 from controller.fleet.twin.component_views import (
     VIEW,
+    ByComponent,
     fill_target_versions,
+    reported_versions,
 )
 from controller.fleet.twin.connectivity import fill_present_mode
 from controller.fleet.twin.field_masks import keep_masked
@@ -16,13 +18,12 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import node_pb2
 
-#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`. Components have only name and version.
+#: The fields of the view. node.proto lists them too, for `NODE_VIEW_BASIC`. It also has the reported versions.
 BASIC_FIELDS = FieldMask(
     paths=[
         *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
         *("spec.kind", "lifecycle.phase", "drift.state", "drift.score"),
         *("actual_state.reported_version", "actual_state.runtime.health"),
-        "actual_state.components",
         "effective_desired_state.desired_state.target_version",
         "effective_desired_state.desired_state.components",
         *(
@@ -38,9 +39,17 @@ BASIC_FIELDS = FieldMask(
 
 def keep_basic(node: node_pb2.Node) -> None:
     """Reduces a listed node to the BASIC view."""
+    versions = reported_versions(node.spec.component_type, node.actual_state)
     keep_masked(BASIC_FIELDS, node)
-    for each in node.actual_state.components:
-        each.CopyFrom(node_pb2.ComponentState(name=each.name, version=each.version))
+    _fill_reported_versions(node.actual_state, versions)
+
+
+def _fill_reported_versions(actual: node_pb2.ActualState, versions: ByComponent) -> None:
+    for name, version in versions:
+        if name == VIEW:
+            actual.reported_version = version
+        else:
+            actual.components.add(name=name, version=version)
 
 
 def fill_basic(
@@ -58,11 +67,7 @@ def fill_basic(
     fill_target_versions(node, summary.target_versions)
     if summary.report_ms != NEVER:
         actual = node.actual_state
-        for name, version in summary.release[0]:
-            if name == VIEW:
-                actual.reported_version = version
-            else:
-                actual.components.add(name=name, version=version)
+        _fill_reported_versions(actual, summary.release[0])
         actual.runtime.health = summary.health  # type: ignore[assignment]
     if summary.mode_since_ms != NEVER:
         link = node.connectivity.link

@@ -20,7 +20,7 @@ from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.aspects import ARTIFACT_VERDICT
 from federation.state.state import State
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 #: What verdicts and twins say of a verified release whose evidence names only its digest.
 VERSION_NOT_PROVED: Final = (
@@ -109,19 +109,6 @@ def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, 
     return keys, policies
 
 
-def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState | None) -> str:
-    """Returns the component to which a node's version belongs: its declared type, otherwise the main or only
-    component that it reports. Empty: it is not known.
-    """
-    if spec is not None and spec.component_type:
-        return spec.component_type
-    if actual is None:
-        return ""
-    if actual.main_component or len(actual.components) != 1:
-        return actual.main_component
-    return "" if actual.components[0].is_application else actual.components[0].name
-
-
 class Coverage(NamedTuple):
     """The verification state of one version of a component in a domain."""
 
@@ -156,13 +143,13 @@ class AdmissionPolicy:
         """Returns the enforcement mode of a domain, a `EnforcementMode`."""
         return self._policy(domain).enforcement
 
-    def admits(self, domain: str, version: str, component: str = "") -> bool:
-        """Returns whether a version may govern nodes of a domain. `component` is the node's type, if known."""
+    def admits(self, domain: str, version: str, component: str) -> bool:
+        """Returns whether a version of a component may govern nodes of a domain."""
         if not version or self.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
             return True
         return self.coverage(domain, version, component).is_verified
 
-    def coverage(self, domain: str, version: str, component: str = "") -> Coverage:
+    def coverage(self, domain: str, version: str, component: str) -> Coverage:
         """Returns the state of a version, whatever the enforcement mode. Of its release's artifacts the best counts."""
         ranked = self._best_first(domain, version, component)
         return (
@@ -170,7 +157,7 @@ class AdmissionPolicy:
         )
 
     def artifact(
-        self, domain: str, version: str, component: str = "", measured: str = ""
+        self, domain: str, version: str, component: str, measured: str = ""
     ) -> CoveringArtifact | None:
         """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
 
@@ -199,18 +186,14 @@ class AdmissionPolicy:
         artifacts = self.index.artifacts(domain, version, component)
         return [each for each in artifacts if each.claim.digest == ranked[0][1].claim.digest]
 
-    def verified_digests(self, domain: str, version: str, component: str = "") -> set[str]:
+    def verified_digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of the releases that are verified as a version in a domain."""
         ranked = self._best_first(domain, version, component)
         return {artifact.claim.digest for coverage, artifact in ranked if coverage.is_verified}
 
-    def digests(self, domain: str, version: str, component: str = "") -> set[str]:
+    def digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of the releases that a version names in a domain, verified or not."""
         return {each.claim.digest for each in self.index.artifacts(domain, version, component)}
-
-    def components_with(self, domain: str, version: str) -> set[str]:
-        """Returns the components that have an artifact of this version in a domain or above."""
-        return {each.claim.component for each in self.index.artifacts(domain, version, "")}
 
     def firmware(
         self, domain: str, version: str, model: str

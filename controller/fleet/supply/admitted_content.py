@@ -2,27 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, overload
-
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import contents_of
-from souverix.agent.v1 import action_pb2
 from souverix.v1 import command_pb2
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
-
-Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
-ResolvedPart = action_pb2.ResolvedConfig | action_pb2.ResolvedComponent
-
-
-@overload
-def parts_of(apply: command_pb2.ApplyConfig, own_component: str) -> list[tuple[str, Part]]: ...
-@overload
-def parts_of(
-    apply: action_pb2.ResolvedConfig, own_component: str
-) -> list[tuple[str, ResolvedPart]]: ...
-def parts_of(apply: Any, own_component: str) -> list[tuple[str, Any]]:
-    """Returns what is wanted of the node itself and of each other component, with the component's name."""
-    return [(own_component, apply), *sorted(apply.components.items())]
 
 
 def names_updater(apply: command_pb2.ApplyConfig) -> bool:

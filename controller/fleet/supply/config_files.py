@@ -60,11 +60,6 @@ def difference_of(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tup
     return (OTHER_LABELS, f"label {names}") if names else ("", "")
 
 
-def may_have_files(actual: node_pb2.ActualState) -> bool:
-    """Tells quickly whether `file_drifts` can find anything in a report."""
-    return bool(actual.components)
-
-
 def file_drifts(
     supply_policy: AdmissionPolicy,
     domain: str,

@@ -34,8 +34,8 @@ def viewed_component(
 
 def by_component(values: Mapping[str, str], viewed: str) -> ByComponent:
     """Returns values by component name in hashable form, including the view."""
-    view = {VIEW: values[viewed]} if values.get(viewed) else {}
-    return tuple(sorted({**values, **view}.items()))
+    named = sorted(each for each in values.items() if each[0] != VIEW)
+    return ((VIEW, values[viewed]), *named) if values.get(viewed) else tuple(named)
 
 
 def value_for(values: ByComponent, component: str = VIEW) -> str:
@@ -62,7 +62,12 @@ def fill_target_versions(node: node_pb2.Node, versions: ByComponent) -> None:
             desired.components[name].target_version = version
 
 
+def reported_versions(component_type: str, actual: node_pb2.ActualState) -> ByComponent:
+    """Returns the version of each reported component. It is empty if the component has none."""
+    versions = {each.name: each.version for each in actual.components}
+    return by_component(versions, viewed_component(component_type, actual))
+
+
 def reported_version(component_type: str, actual: node_pb2.ActualState) -> str:
     """Returns the reported version of the viewed component, or an empty string."""
-    viewed = viewed_component(component_type, actual)
-    return next((each.version for each in actual.components if each.name == viewed), "")
+    return value_for(reported_versions(component_type, actual))

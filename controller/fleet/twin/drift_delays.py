@@ -12,6 +12,8 @@ from controller.fleet.revisions.gates import levels_for, why_changed
 from controller.fleet.revisions.history import Revision
 from controller.fleet.twin.change_rules import check_change_allowed, check_levels
 from controller.fleet.twin.compliance import sources_of_differences
+from controller.fleet.twin.component_drift import DriftObject
+from controller.fleet.twin.configuration_drift import FieldDifference
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
 from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay
@@ -36,15 +38,28 @@ def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
     waiting = [each for each in waiting if each.governed.component not in drift.guarded]
     behind = set(node.behind())
-    desired, assigned = (sources_of_differences(s, waiting) for s in (node.desired, node.effective))
-    # A policy can also change a value without declaring it, for example by removing the component.
-    causes = {name: (desired[name] | assigned[name]) & behind or behind for name in desired}
+    causes = _causes(node, waiting, behind)
     for policy, history in node.assignments.staged.items():
         if policy in behind and (revision := history.current) is not None:
             reason, text = _why_behind(node, policy, revision, drift.now_ms)
             delay = _delay(reason, policy, revision, text)
             delay.fields.extend(name for name, policies in causes.items() if policy in policies)
             yield delay
+
+
+def _causes(
+    node: AssignedNode, waiting: list[DriftObject], behind: set[str]
+) -> dict[str, set[str]]:
+    """Returns which of the policies in `behind` each difference waits for.
+
+    That is the source of the desired value, or else the source that withdraws the assigned value. If neither is behind,
+    the change is indirect, such as the end of a removal, and all policies are named.
+    """
+    desired, assigned = (sources_of_differences(s, waiting) for s in (node.desired, node.effective))
+    for each in waiting:
+        if isinstance(each.detail, FieldDifference) and each.detail.desired is None:
+            desired[each.field] = assigned[each.field] & behind or desired[each.field]
+    return {name: desired[name] & behind or assigned[name] & behind or behind for name in desired}
 
 
 def _why_behind(

@@ -100,7 +100,7 @@ class LiveMatches:
 
         def releases_of(domain: str, on_node: Sequence[Installed]) -> Iterator[tuple[int, Place]]:
             for installed in on_node:
-                running = self._sboms.running(domain, installed, installed.component)
+                running = self._sboms.running(domain, installed)
                 _, artifact, version, sbom = running.release
                 names = (installed.component, artifact, version, sbom.digest if sbom else "")
                 yield running.number, Place(domain, product(artifact, installed.digest), *names)

@@ -115,6 +115,7 @@ COMPONENT_GUARDED = AttentionKind(
 @node_check(
     stages=IN_SERVICE,
     candidates=lambda fleet: fleet.column("is_guarded"),
+    members=lambda fleet: [Members(COMPONENT_GUARDED, True, fleet.now_ms)],
     ignores=Change.MEASUREMENTS,
 )
 def check_guarded(node: CheckedNode) -> Iterator[Condition]:

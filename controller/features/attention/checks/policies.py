@@ -58,7 +58,7 @@ ZONE_PATCH_OBSOLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_ZONE_PATCH_OBSOLETE,
     weight=3,
     title="The inherited version has caught up with policy {id}",
-    group="The inherited version has caught up with {count} policies of {domain}",
+    group="{count} policies of {domain} patch a version that is now inherited",
     group_step="get policies --domain {domain}",
 )
 

@@ -201,15 +201,13 @@ class LiveSboms:
     def running_on(self, row: int) -> list[Running]:
         """Returns the components of the node in a row."""
         domain = self._value_of("domain", row)
-        return [
-            self.running(domain, each, each.component) for each in self._value_of("installed", row)
-        ]
+        return [self.running(domain, each) for each in self._value_of("installed", row)]
 
-    def running(self, domain: str, installed: Installed, name: str) -> Running:
-        """Returns a component of the nodes of a domain, under a name."""
+    def running(self, domain: str, installed: Installed) -> Running:
+        """Returns a component of the nodes of a domain."""
         release = self._releases.of(domain, installed)
         document = self._release_documents.get(release.sbom) if release.sbom else None
-        return Running(name, release, document)
+        return Running(installed.component, release, document)
 
     def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""

@@ -3,6 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from controller.fleet.twin.component_views import ByComponent, by_component
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.grouping import Counts, Grouping
@@ -13,11 +14,24 @@ from souverix.v1 import connectivity_pb2, drift_pb2
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 DRIFTING = drift_pb2.DRIFT_STATE_DRIFTING
+
+
+def agent(value: str) -> ByComponent:
+    return by_component({"agent": value}, "agent")
+
+
 NODES = (
     NodeSummary("a", mode=LIVE, region="north", tags=("lab", "west"), labels=(("site", 'x "y"'),)),
     NodeSummary("a", mode=LIVE, region="north", tags=("lab",), drift_state=DRIFTING),
-    NodeSummary("a", mode=5, region="south east", release=("1.4.7", "c", "p"), conflicted=True),
-    NodeSummary("b", release=("1.4.7", "other", "p"), labels=(("site", ""),)),
+    NodeSummary(
+        "a", mode=5, region="south east", release=(agent("1.4.7"), agent("c"), "p"), conflicted=True
+    ),
+    NodeSummary(
+        "b",
+        release=(agent("1.4.7"), agent("other"), "p"),
+        target_versions=agent("2"),
+        labels=(("site", ""),),
+    ),
     NodeSummary("c", mode=LIVE, drift_state=DRIFTING),
 )
 

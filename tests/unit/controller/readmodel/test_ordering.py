@@ -8,7 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.component_views import value_for
+from controller.fleet.twin.component_views import (
+    by_component,
+    value_for,
+)
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
@@ -29,7 +32,7 @@ def columns(seed: int, nodes: int) -> tuple[NodeColumns, dict[str, NodeSummary]]
         summary = NodeSummary(
             domain="d",
             drift_score=float(chance.randrange(3)),
-            release=(chance.choice(VERSIONS), "", ""),
+            release=(by_component({"app": chance.choice(VERSIONS)}, "app"), (), ""),
             region=chance.choice(["", "a", "b"]),
             unchanged_until_ms=chance.choice([0, 1000, 2000, PRESENT_MS]),
         )

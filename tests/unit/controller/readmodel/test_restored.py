@@ -331,10 +331,12 @@ def _distinct() -> list[object]:
         plain = NodeSummary._field_defaults[name]
         if name in ("tags", "hardware", "applying_policies", "drift_kinds"):
             made.append(("a", name))
-        elif name in ("labels", "declared_versions", "target_versions"):
+        elif name in ("labels", "target_versions"):
             made.append((("k", "v"), ("l", name)))
         elif name == "installed":
             made.append((("a", "1", "sha256:a"), ("b", "2", "")))
+        elif name == "declared":
+            made.append(("p", (("a", "4"),)))
         elif name == "release":
             made.append(((("a", "1"),), (("a", "2"),), "3"))
         else:

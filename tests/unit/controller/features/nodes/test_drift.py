@@ -38,7 +38,7 @@ async def report(root: Controller, node_id: str, domain: str = "global", **actua
     config = actual.pop("config", None)
     body = node_pb2.ActualState(**actual)
     if config is not None:
-        body.components["app"].configuration.update(config)
+        body.components[0].configuration.update(config)
     await root.replica.journal().submit(
         lambda p: p.write(
             domain, f"nodes/{node_id}", ACTUAL_STATE, body, principal=f"node:{node_id}"
@@ -187,7 +187,7 @@ async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Co
         (
             {"field": "components.app.configuration.a"},
             grpc.StatusCode.FAILED_PRECONDITION,
-            "configuration.a",
+            "components.app.configuration.a",
         ),
         ({"name": "nodes/none"}, grpc.StatusCode.NOT_FOUND, ""),
         ({"etag": "stale"}, grpc.StatusCode.ABORTED, ""),

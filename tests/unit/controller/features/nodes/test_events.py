@@ -90,7 +90,7 @@ async def phase(root: Controller) -> str:
 
 
 async def test_the_phase_follows_the_updates_of_all_components(active: Controller) -> None:
-    for app, modem, expected in [
+    for updates, modem, expected in [
         ("1:STAGING", "", "ACTIVE"),
         ("1:APPLYING", "", "UPDATING"),
         ("1:SUCCEEDED", "2:SOAKING", "UPDATING"),
@@ -100,7 +100,7 @@ async def test_the_phase_follows_the_updates_of_all_components(active: Controlle
         ("4:SUCCEEDED", "5:STAGING 2:ROLLED_BACK", "DEGRADED"),
         ("4:SUCCEEDED", "5:SUCCEEDED 2:ROLLED_BACK", "ACTIVE"),
     ]:
-        await report(active, state(app=app, modem=modem))
+        await report(active, state(app=updates, modem=modem))
         assert await phase(active) == expected, (app, modem)
 
 
@@ -155,13 +155,16 @@ async def test_the_last_good_state_is_the_last_report_or_what_it_carries(
     for bad in (damaged, unmeasured, state("2.0", app="1:SOAKING"), state("2.0", app="1:STUCK")):
         await report(active, bad)
         assert not (await twin(active)).HasField("last_known_good")
-    damaged.last_known_good.version = "1.0"
+    damaged.last_known_good.components.add(name="app", version="1.0")
     await report(active, damaged)
     good = (await twin(active)).last_known_good
-    assert (good.version, good.caveat) == ("1.0", "not all of its software is verified")
+    assert (good.components[0].version, good.caveat) == (
+        "1.0",
+        "not all of its software is verified",
+    )
     await report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
     good = (await twin(active)).last_known_good
-    assert (good.version, good.is_last_report) == ("2.0", True)
+    assert (good.components[0].version, good.is_last_report) == ("2.0", True)
     assert "differs from the desired state" in good.caveat
     await transit(active, "QUARANTINE", exit_condition="never")
     assert not (await twin(active)).HasField("last_known_good")

@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.features.nodes.reads import whole_node
@@ -50,7 +51,11 @@ async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
 async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
 
-    assert [e.document["components"][0]["version"] for e in reports] == ["1.4.7", "1.4.6", "1.4.5"]
+    assert [MessageToDict(e.document)["components"][0]["version"] for e in reports] == [
+        "1.4.7",
+        "1.4.6",
+        "1.4.5",
+    ]
     assert [e.standing for e in reports] == [
         history_pb2.EVENT_STANDING_CURRENT,
         history_pb2.EVENT_STANDING_SUPERSEDED,

@@ -116,6 +116,7 @@ async def test_lists_show_drift_without_details_as_single_reads_do(root: Control
         for drift in (node.drift, alone):
             drift.ClearField("last_evaluated_time")
             drift.ClearField("stale_by")
+        alone.unknown_fields[:] = [each.partition(".")[0] for each in alone.unknown_fields]
         assert node.drift == alone
 
 

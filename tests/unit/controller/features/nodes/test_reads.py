@@ -4,6 +4,7 @@ import hashlib
 
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
+from google.protobuf.json_format import MessageToDict
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
@@ -139,7 +140,7 @@ async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller)
     assert node.inventory.hostname == "h1"
     assert node.actual_state.reported_version == "v1"
     assert (report_event.aspect, inventory.aspect) == ("actual_state", "inventory")
-    assert report_event.document["components"][0]["version"] == "v1"
+    assert MessageToDict(report_event.document)["components"][0]["version"] == "v1"
     assert inventory.document["hostname"] == "h1"
     assert node.observations.last_snapshot_ref.endswith(f".inventory.{inventory.sequence}")
 

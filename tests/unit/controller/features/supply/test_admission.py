@@ -55,7 +55,9 @@ REMPART = "souverix-rempart"
 
 
 def wanting(version: str, component: str = REMPART) -> node_pb2.DesiredState:
-    return node_pb2.DesiredState(components={component: {"target_version": version}})
+    return node_pb2.DesiredState(
+        components={component: node_pb2.ComponentSpec(target_version=version)}
+    )
 
 
 async def create_node(
@@ -160,8 +162,8 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
         {"target_version": "1.4.7", "payload_digest": UNSIGNED},
         {"payload_digest": UNSIGNED},
     ):
-        for call in (command, create_job):
-            assert (await refusal(call(root, **part)))[1].reason == "VERSION_NOT_VERIFIED", part
+        for issue in (command, create_job):
+            assert (await refusal(issue(root, **part)))[1].reason == "VERSION_NOT_VERIFIED", part
     signed: dict[str, Any] = {"target_version": "1.4.7", "payload_digest": SIGNED}
     for call in (
         command(root, component="agent", **signed),

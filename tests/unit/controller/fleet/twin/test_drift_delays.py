@@ -72,6 +72,17 @@ def test_each_difference_has_the_reason_of_its_own_policy(
     assert "n9" not in str(delays_of(drift(tree)))
 
 
+def test_a_withdrawn_key_waits_for_the_policy_that_withdraws_it(tree: MemoryController) -> None:
+    put_policy(tree, ZONE, "extra", {"debug": 1})
+    report(tree, {"port": 1, "debug": 1}, reported_version="1.0")
+    put_policy(tree, ZONE, "extra", strategy={})
+    stop(tree, abort=False)
+    assert delays(tree) == [
+        ("PAUSED", [VERSION]),
+        ("ROLLOUT", ["components.app.configuration.debug"]),
+    ]
+
+
 def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
     freeze = {"reason": "election", "end_time": timestamp(tree.now_ms + 1000)}
     put(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
