@@ -254,5 +254,5 @@ def _payloads_of(
         return other_releases(state, state.authority.subtree_of(config.controller.domain), digest)
 
     payloads = KeptPayloads(store, source, data_dir / "payload-changes", find_delta, bases_of)
-    payloads.ways_back = lambda: payloads_for_undo(replica.state, config.controller.domain)
+    payloads.rollback_payloads = lambda: payloads_for_undo(replica.state, config.controller.domain)
     return payloads, PayloadRights(replica, blobs.owners.uploaded, ask_parent), carry

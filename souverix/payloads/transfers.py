@@ -123,8 +123,8 @@ class Payloads:
     def __init__(self, store: PayloadStore, source: Source | None) -> None:
         self.store = store
         self._source = source
-        #: Returns the payloads whose copies do not make room for others, each with the rollout that keeps it.
-        self.ways_back: Callable[[], Awaitable[Mapping[str, str]]] | None = None
+        #: Returns the payloads that must not be evicted, each with the policy or node whose rollback needs it.
+        self.rollback_payloads: Callable[[], Awaitable[Mapping[str, str]]] | None = None
         #: The payloads that are arriving or being looked up.
         self._transfers: dict[str, _Transfer] = {}
         self._readers: Counter[str] = Counter()
@@ -217,17 +217,20 @@ class Payloads:
             await self._make_room(remaining_bytes, [payload.digest for payload in coming])
 
     async def _make_room(self, size_bytes: int, needed: Collection[str]) -> None:
-        ways_back: Mapping[str, str] = {}
+        retained: Mapping[str, str] = {}
         # To find them reads every node, so only when something has to go.
-        if self.ways_back is not None and await on_disk(self.store.excess_bytes, size_bytes) > 0:
-            ways_back = await self.ways_back()
-        in_use = {*self._transfers, *self._readers, *needed, *ways_back}
+        if (
+            self.rollback_payloads is not None
+            and await on_disk(self.store.excess_bytes, size_bytes) > 0
+        ):
+            retained = await self.rollback_payloads()
+        in_use = {*self._transfers, *self._readers, *needed, *retained}
         try:
             await on_disk(self.store.make_room, size_bytes, in_use)
         except NoRoom as error:
-            if rollouts := sorted({ways_back[e] for e in await self.complete() if e in ways_back}):
-                named = ", ".join(rollouts[:MAX_MISSING])
-                raise NoRoom(f"{error}; some stay for an undo, until you delete {named}") from error
+            if users := sorted({retained[e] for e in await self.complete() if e in retained}):
+                named = ", ".join(users[:MAX_MISSING])
+                raise NoRoom(f"{error}; some are kept for rollbacks of {named}") from error
             raise
 
     async def fetch(self, digest: str) -> None:

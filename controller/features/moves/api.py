@@ -267,7 +267,7 @@ class MoveMethods(Part):
             each.field.endswith(("target_version", "updater")) for each in changes
         ):
             yield (
-                f"versions of nodes would change, for which {demanding} demands an approved rollout: give the nodes "
+                f"versions of nodes would change, for which {demanding} requires approval: give the nodes "
                 "versions that do not depend on the parent first"
             )
         if self._replica.credentials is not None and not published_authorities(state, move.source):

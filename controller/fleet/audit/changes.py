@@ -43,8 +43,8 @@ _ONLY: Final = {
     "ReturnIncident": "kind resolve_time",
     "CommandFact": "action nodes expire_time override_constraints",
     "DomainMove": "parent successor phase open_writers",
-    "RolloutOrder": "action revision retry_round",
-    "RolloutRevision": "is_approved approver",
+    "RolloutMarks": "approval stops resumes retries emergency",
+    "RolloutApproval": "approver strategy",
     "RolloutRun": "state released_waves",
     "JoinTokenRecord": "spec revoked use_count",
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from controller.fleet.facts import Facts
@@ -35,7 +35,7 @@ def control(
             f"{history.name} is not known here", subject=history.name, domain=history.owner
         )
     action = _Action(facts, write, history, history.latest, request, principal, now_ms)
-    return {
+    handlers: dict[int, Callable[[], str]] = {
         rollout_pb2.ROLLOUT_ACTION_APPROVE: action.approve,
         rollout_pb2.ROLLOUT_ACTION_PAUSE: lambda: action.stop(history.target),
         rollout_pb2.ROLLOUT_ACTION_ABORT: lambda: action.stop(history.current),
@@ -43,7 +43,8 @@ def control(
         rollout_pb2.ROLLOUT_ACTION_RETRY: action.retry,
         rollout_pb2.ROLLOUT_ACTION_UNDO: action.undo,
         rollout_pb2.ROLLOUT_ACTION_OVERRIDE: lambda: action.override(override_domain),
-    }[request.action]()
+    }
+    return handlers[request.action]()
 
 
 def undo_target(history: PolicyHistory) -> Revision | None:

@@ -6,8 +6,6 @@ import hashlib
 from functools import partial
 from typing import Final
 
-from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
-
 from controller.fleet.facts import Facts, exists, state_of, timestamp
 from controller.fleet.revisions.approvals import after_requirements_ms, approval_domains
 from controller.fleet.revisions.history import (
@@ -24,6 +22,7 @@ from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 
 #: Number of revisions before the stable one that are retained.
@@ -81,7 +80,7 @@ def draft_revision(
     the snapshot creates a revision only if it has a `cause`, as a retry does.
     """
     views, latest = domain_views(facts, history), history.latest
-    ids = _retained(facts, views)
+    ids = _retained(views)
     snapshot = _snapshot(history, spec)
     is_same = (
         latest is not None
@@ -98,6 +97,7 @@ def draft_revision(
             release_digests=release_digests(facts, history.owner, snapshot),
             skip_waves=skip_waves,
             is_retry=is_same,
+            is_from_upstream=_is_upstream_of(facts, history.owner),
             needs_approval=snapshot.strategy.needs_approval or _passes_on_approval(latest),
         )
         rollout = RolloutId(history.owner, history.policy, _new_id(facts, history, record))
@@ -164,6 +164,14 @@ def _passes_on_approval(previous: Revision | None) -> bool:
     )
 
 
+def _is_upstream_of(facts: Facts, domain: str) -> bool:
+    """Returns whether another controller stands between this one and the nodes of a domain."""
+    state = state_of(facts)
+    records = (state.authority.records.get(each) for each in reversed(path_to(facts, domain)))
+    serving = next((each.controller for each in records if each and each.controller), "")
+    return serving != state.controller
+
+
 def _is_reviewed(views: list[PolicyHistory]) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
     latest = views[0].latest
@@ -180,13 +188,10 @@ def _new_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str
     return f"{generation}-{digest.hexdigest()[:8]}"
 
 
-def _retained(facts: Facts, views: list[PolicyHistory]) -> list[str]:
+def _retained(views: list[PolicyHistory]) -> list[str]:
     """Returns the IDs to keep: the stable revision, later and some earlier ones, and all that a domain still uses."""
-    history, state = views[0], state_of(facts)
+    history = views[0]
     ids = list(history.index.revisions)
-    # Another controller may not know all approval requirements, and so not all revisions that are in use.
-    if not state.authority.is_decided_by(state.controller, history.owner):
-        return ids
     recent = ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
     in_use = {r.id for each in views for r in (each.current, each.stable, each.baseline) if r}
     return [each for n, each in enumerate(ids) if n < min(recent, MAX_REVISIONS) or each in in_use]

@@ -69,8 +69,6 @@ class Revision:
     marks: Marks
     #: Whether the revision lost a conflict.
     is_loser: bool
-    #: Whether it was written under autonomy, in place of the master-of-record.
-    is_autonomous: bool
     #: Since when the domain has required approval. None if it does not.
     required_since_ms: int | None
 
@@ -275,10 +273,10 @@ class PolicyHistory:
         """Yields the revisions that nodes may get, newest first.
 
         A conflict loser counts as an earlier edit, because nodes may already run it. The exception is an unstaged edit
-        by a disconnected zone: it would reach all other nodes at once, although it lost.
+        from upstream: it had not reached the nodes, and would now reach them all at once although it lost.
         """
         for each in self.revisions:
-            is_discarded = each.is_loser and each.is_autonomous and not each.is_staged
+            is_discarded = each.is_loser and each.record.is_from_upstream and not each.is_staged
             if each.is_approved and not is_discarded:
                 yield each
 
@@ -389,7 +387,7 @@ def _revisions(
         rollout = RolloutId(owner, policy, each)
         if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
             marks = marks_of(facts, rollout, domain)
-            yield Revision(*rollout, write.body(), marks, each in lost, write.unconfirmed, since_ms)
+            yield Revision(*rollout, write.body(), marks, each in lost, since_ms)
 
 
 def _merged_index(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

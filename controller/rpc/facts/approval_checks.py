@@ -31,7 +31,10 @@ from souverix.v1 import artifact_pb2, node_pb2
 
 
 def check_node(change: FactChange) -> None:
-    """Rejects a node spec or override that changes the node's software. A new node may get its policies' versions."""
+    """Rejects a node spec or override that changes the node's software. Raises `WrongState`.
+
+    A new node may get the versions of its policies.
+    """
     domain, subject, aspect = change.key
     approval_domain = _approval_domain(change, domain)
     if not approval_domain or change.new is None:
@@ -59,7 +62,7 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
-    """Rejects a command that names a version, a payload or an updater."""
+    """Rejects a command that names a version, a payload or an updater. Raises `WrongState`."""
     if names_software(change.written.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
@@ -67,7 +70,7 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
 
 
 def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Rejects an artifact that would give an approved version content that the approval does not cover."""
+    """Rejects an artifact that would give an approved version unapproved content. Raises `WrongState`."""
     new = change.new
     if new is None or (change.old is not None and _content(change.old) == _content(new)):
         return

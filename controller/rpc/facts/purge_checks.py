@@ -7,8 +7,10 @@ from functools import partial
 from controller.fleet.facts import exists, resource_name
 from controller.fleet.twin.effective import (
     Level,
+    PolicyAt,
     effective_state,
     effective_state_by,
+    in_precedence,
     policies_along,
 )
 from controller.fleet.twin.software import stable_along, uncovered_purge, written_along
@@ -37,18 +39,25 @@ def check_node(change: FactChange) -> None:
 
 def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """Compares a policy with each other one on its path, for a node with the tags of both. Raises `WrongState`."""
-    if change.old is None or not change.old.components:
-        return
-    name, tags = resource_name(*change.key[:2]), set(change.old.tags)
-    before, after = (written_along(e, change.key.domain) for e in (change.before, change.after))
-    for other in (each for each in before if _purges(each.spec) or _purges(change.old)):
-        pair, of_node = (name, other.name), tags.union(other.spec.tags)
-        old, new = (
-            effective_state_by([e for e in along if e.name in pair and of_node >= set(e.spec.tags)])
-            for along in (before, after)
-        )
-        if reason := uncovered_purge(old, new):
-            raise WrongState(reason, subject=name)
+    domain, subject, _ = change.key
+    name = resource_name(domain, subject)
+    edited = (
+        [PolicyAt(domain, subject.partition("/")[2], change.new)] if change.new is not None else []
+    )
+    # Nodes keep a purge in a stable revision until the edit that withdraws it has been approved and rolled out.
+    for along in (written_along(change.before, domain), stable_along(change.before, domain)):
+        own = [each for each in along if each.name == name]
+        for other in (each for each in along if each.name != name):
+            tags = {tag for each in (other, *own) for tag in each.spec.tags}
+            if any(_purges(each.spec) for each in (other, *own)):
+                old, new = (
+                    effective_state_by(
+                        in_precedence(e for e in (other, *mine) if tags.issuperset(e.spec.tags))
+                    )
+                    for mine in (own, edited)
+                )
+                if reason := uncovered_purge(old, new):
+                    raise WrongState(reason, subject=name)
 
 
 def _purges(level: Level) -> bool:

@@ -15,7 +15,7 @@ from souverix.v1 import job_pb2
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
-    """Rejects a command or job with a version or payload that its domain does not admit."""
+    """Rejects a command or job with a version or payload that its domain does not admit. Raises `NotVerified`."""
     if change.new is not None and names_software(change.new.action):
         domain, apply = change.key.domain, change.new.action.apply_config
         if reason := why_not_admitted(_supply_policy(change), domain, apply):
@@ -23,7 +23,7 @@ def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -
 
 
 def check_versions(change: FactChange[Level]) -> None:
-    """Rejects a new version in a policy or override that its domain does not admit.
+    """Rejects a new version in a policy or override that its domain does not admit. Raises `NotVerified`.
 
     A version that is already declared may stay, and is held back where it would apply.
     """

@@ -168,11 +168,11 @@ async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
         await read(payloads_in(tmp_path, parent), digest)
     os.utime(tmp_path / "cached" / name_of(digests[0]), (1, 1))
     payloads = payloads_in(tmp_path, new, 2000)
-    payloads.ways_back = lambda: asyncio.sleep(0, {digests[0]: "domains/a/rollouts/r1"})
+    payloads.rollback_payloads = lambda: asyncio.sleep(0, {digests[0]: "domains/a/policies/p1"})
     await read(payloads, digests[2])
     assert await payloads.complete() == sorted(digests[::2])
     too_large = Parent(bytes(1001))
-    with pytest.raises(NoRoom, match="until you delete domains/a/rollouts/r1"):
+    with pytest.raises(NoRoom, match="kept for rollbacks of domains/a/policies/p1"):
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 

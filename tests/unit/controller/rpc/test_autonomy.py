@@ -15,7 +15,6 @@ from controller.app import FEATURES
 from controller.auth.authorizer import sees_all
 from controller.features.peers.site import site_of
 from controller.fleet.facts import timestamp
-from controller.fleet.twin.effective import effective_state
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.autonomy import is_bound
@@ -24,15 +23,24 @@ from federation.errors import AuthorityError, AutonomyLacking
 from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
-from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, rollout_pb2
+from souverix.v1 import (
+    authority_pb2,
+    connectivity_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    policy_pb2,
+)
 from tests.components import app, running_app
+from tests.unit.controller.features.rollouts.two_people import version_of
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import federation_in
 
 OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
 ZONE, PARENT = "zone", "global-control"
-ROLLOUT = f"domains/{ZONE}/rollouts/r"
+ROLLOUT = f"domains/{ZONE}/policies/r"
 V2 = {"components": app("2.0")}
+APPLY_V2 = {"components": {"app": {"target_version": "2.0"}}}
+APPLY_DOCUMENT = {"components": {"app": {"document": {"level": "debug"}}}}
 
 #: A call: the module of its request, its method, and the fields of its request.
 Call = tuple[str, str, dict[str, Any]]
@@ -50,8 +58,8 @@ def policy(policy_id: str, **spec: Any) -> Call:
     return "policy", "CreatePolicy", {"domain": ZONE, "policy_id": policy_id, "spec": spec}
 
 
-def rollout(rollout_id: str, **spec: Any) -> Call:
-    return "rollout", "CreateRollout", {"domain": ZONE, "rollout_id": rollout_id, "spec": spec}
+def job(**action: Any) -> Call:
+    return "job", "CreateJob", {"domain": ZONE, "job_id": "j", "spec": {"action": action}}
 
 
 def order(action: str) -> Call:
@@ -86,8 +94,8 @@ BEFORE: list[Call] = [
     policy("weak", components=app("0.9"), priority=1),
     policy("base", components=app("1.0"), priority=2),
     policy("canary", components=app("3.0"), priority=3, tags=["canary"]),
-    rollout("r", target=V2, node_filter='id = "none"'),
-    rollout("undone", undoes=ROLLOUT, node_filter='id = "none"'),
+    policy("r", components=app("1.5"), tags=["none"], strategy={}),
+    ("policy", "UpdatePolicy", {"policy": {"name": ROLLOUT, "spec": V2}}),
     binding("bob"),
 ]
 
@@ -102,17 +110,16 @@ NEEDS: list[tuple[str, Call]] = [
     ),
     (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
-    (VERSIONS, command(apply_config={"policy": "base", **V2})),
-    (VERSIONS, command(apply_config={"components": {"modem": V2}})),
+    (VERSIONS, command(apply_config=APPLY_V2)),
     (VERSIONS, command(apply_config={"components": {"modem": {"updater": "purged"}}})),
-    (VERSIONS, rollout("r2", target=V2)),
-    (VERSIONS, rollout("r2", action={"apply_config": {"components": {"modem": V2}}})),
-    (VERSIONS, rollout("redone", undoes=f"domains/{ZONE}/rollouts/undone")),
+    (VERSIONS, job(apply_config=APPLY_V2)),
+    (VERSIONS, order("UNDO")),
+    (VERSIONS, order("RETRY")),
     (VERSIONS, order("RESUME")),
     (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
     (POLICIES, ("node", "UpdateNode", desired(components=app(configuration={"level": "debug"})))),
-    (POLICIES, command(apply_config={"document": {"level": "debug"}})),
-    (POLICIES, rollout("r2", target={"components": app(configuration={"level": "debug"})})),
+    (POLICIES, command(apply_config=APPLY_DOCUMENT)),
+    (POLICIES, job(apply_config=APPLY_DOCUMENT)),
     (POLICIES, binding("more")),
     (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
@@ -139,7 +146,6 @@ ALWAYS_ALLOWED: list[Call] = [
     transition("QUARANTINE", exit_condition="examined"),
     order("PAUSE"),
     order("ABORT"),
-    rollout("undo", undoes=ROLLOUT),
     command(ping={}),
 ]
 
@@ -202,7 +208,7 @@ async def test_each_way_to_an_effect_needs_its_flag_and_only_while_the_parent_is
 
 async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
     for flag, what in (
-        (VERSIONS, rollout("r2", target=V2)),
+        (VERSIONS, job(apply_config=APPLY_V2)),
         (VERSIONS, ("node", "UpdateNode", desired(**V2))),
         (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
@@ -287,10 +293,10 @@ async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> 
                 (aspects.ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0"))),
             ):
                 await here.write(Key(ZONE, f"nodes/{node}", aspect), body)
-        spec = rollout_pb2.RolloutSpec(target=V2, max_unavailable=1)
-        request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=spec)
+        spec = policy_pb2.PolicySpec(components=app("2.0"), strategy={"max_unavailable": 1})
+        request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="r", spec=spec)
         top.scripted.up.add(here.name)
-        await top.api.create_rollout(request, as_caller())
+        await top.api.create_policy(request, as_caller())
 
         for _ in range(4):
             await here.receive_from(top)
@@ -299,5 +305,4 @@ async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> 
             await here.clock.advance(seconds=3)
 
         assert is_bound(here.replica)
-        updated = [effective_state(here.state, ZONE, f"nodes/{n}").desired for n in ("n1", "n2")]
-        assert sorted(each.target_version for each in updated) == ["", "2.0"]
+        assert sorted(version_of(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]

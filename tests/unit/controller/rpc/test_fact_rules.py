@@ -36,10 +36,10 @@ from souverix.v1 import (
     domain_pb2,
     endorsement_pb2,
     graph_pb2,
+    job_pb2,
     lifecycle_pb2,
     node_pb2,
     policy_pb2,
-    rollout_pb2,
 )
 from tests.components import app
 from tests.federation_fixture import ROOT
@@ -119,15 +119,10 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         endorsement_pb2.TpmMakerSpec(certificates="one"),
         endorsement_pb2.TpmMakerSpec(certificates="other"),
     ),
-    "rollout": (
-        "rollouts/r",
-        rollout_pb2.RolloutSpec(target={"components": app("1")}),
-        rollout_pb2.RolloutSpec(target={"components": app("2")}),
-    ),
-    "rollout_order": (
-        "rollouts/r",
-        facts_pb2.RolloutOrder(reason="one"),
-        facts_pb2.RolloutOrder(reason="other"),
+    "job": (
+        "jobs/j",
+        job_pb2.JobSpec(action={"restart": {}}),
+        job_pb2.JobSpec(action={"ping": {}}),
     ),
     "artifact": (
         "artifacts/a",

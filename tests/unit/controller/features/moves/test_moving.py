@@ -169,11 +169,23 @@ async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree
 
     domain = {"name": "domains/global", "spec": {"requires_approval": True}}
     await call(root, "UpdateDomain", domain=domain)
-    assert "demands an approved rollout" in await refusal(root, "StartMove", **MOVE)
+    assert "requires approval" in await refusal(root, "StartMove", **MOVE)
     await root.write(
         Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(components=app("1.0"))
     )
     await call(root, "StartMove", validate_only=True, **MOVE)
+
+
+async def test_policies_keep_their_revisions_under_a_parent_that_requires_approval(
+    tree: Tree,
+) -> None:
+    domain = {"name": "domains/b", "spec": {"requires_approval": True}}
+    await call(tree["b"], "UpdateDomain", domain=domain, durable_at="global")
+    await tree["b"].clock.advance(seconds=1)
+    created = await tree["zone"].create_policy("zone", "later", durable_at="global")
+    successor = await moved(tree)
+    policy = (await call(successor, "GetPolicy", name="domains/zone-b/policies/later")).policy
+    assert policy.stable_revision == created.policy.latest_revision
 
 
 async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree: Tree) -> None:

@@ -89,7 +89,6 @@ async def test_a_new_title_costs_a_policy_nothing_else(root: Controller) -> None
         )
 
     spec.display_name = "New"
-    spec.configuration_mode = node_pb2.CONFIGURATION_MODE_MERGE
     assert (await change([], display_name="New")).policy.spec == spec
     spec.enforced = False
     assert (await change(["spec.enforced"], display_name="ignored")).policy.spec == spec

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,6 @@ from controller.features.commands.api import CommandService
 from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
-from controller.features.rollouts.api import RolloutMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
@@ -29,17 +27,23 @@ from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
     EXISTENCE,
-    NODE_ATTEMPTS,
     NODE_SPEC,
     POLICY,
     ROLE_BINDING,
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Aspect, Key
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    command_pb2,
+    domain_pb2,
+    job_pb2,
+    node_pb2,
+    policy_pb2,
+)
 from tests.components import app
 from tests.federation_fixture import ROOT
+from tests.unit.controller.features.rollouts.two_people import write
 from tests.unit.controller.rpc.cut_off_zone import (
     ADMIN,
     EXISTS,
@@ -55,8 +59,8 @@ from tests.unit.controller.rpc.cut_off_zone import (
 )
 
 NODE = "nodes/n1"
-PINNED: dict[str, Any] = {"tags": ["pci"], "component_type": "gateway"}
-MINE = {"components": app("mine")}
+PINNED: dict[str, Any] = {"tags": ["pci"]}
+MINE = {"target_version": "mine"}
 LEAVING = "taking a node out of the enforced domains/.*/policies/pin"
 READING = "needs the role viewer over domain global"
 
@@ -123,35 +127,28 @@ async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) 
     return await PolicyMethods(zone.here.replica).create(request, caller)
 
 
-async def rollout(zone: CutOffZone, caller: Caller, **spec: Any) -> Any:
-    request = rollout_pb2.CreateRolloutRequest(domain=ZONE, rollout_id="r", spec=spec)
-    return await RolloutMethods(zone.here.replica).create(request, caller)
+async def configure(zone: CutOffZone, caller: Caller, document: dict[str, Any]) -> Any:
+    return await command(zone, caller, components={"app": {"document": document}})
+
+
+async def job(zone: CutOffZone, caller: Caller, **components: Any) -> Any:
+    spec = {"action": {"apply_config": {"components": components}}}
+    return await zone.here.api.create_job(
+        job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller
+    )
 
 
 WAYS_OUT: dict[str, Way] = {
     "tags": lambda z, c: update(z, c, "spec.tags", spec={}),
-    "component type": lambda z, c: update(
-        z, c, "spec.component_type", spec={"component_type": "x"}
-    ),
-    "own component by name": lambda z, c: update(
-        z, c, "desired_state", desired_state={"components": {"gateway": MINE}}
-    ),
-    "created with own component by name": lambda z, c: create(
-        z, c, "n2", spec=PINNED, desired_state={"components": {"gateway": MINE}}
-    ),
     "deletion": delete,
-    "command with a configuration": lambda z, c: command(z, c, document={}),
-    "command with a version": lambda z, c: command(z, c, components={"gateway": MINE}),
+    "command with a configuration": lambda z, c: configure(z, c, {}),
+    "command with a version": lambda z, c: command(z, c, components={"app": MINE}),
     "command with a content": lambda z, c: command(
         z,
         c,
-        components={
-            "gateway": {"target_version": "pinned", "payload_digest": "sha256:" + "6" * 64}
-        },
+        components={"app": {"target_version": "pinned", "payload_digest": "sha256:" + "6" * 64}},
     ),
-    "policy": lambda z, c: policy(z, c, "local", components={"gateway": MINE}),
-    "rollout": lambda z, c: rollout(z, c, target={"components": {"gateway": MINE}}),
-    "rollout of a command": lambda z, c: rollout(z, c, action={"apply_config": {"document": {}}}),
+    "job": lambda z, c: job(z, c, app={"document": {}}),
 }
 
 
@@ -161,9 +158,7 @@ async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
 ) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await WAYS_OUT[way](zone, ADMIN)
-    await WAYS_OUT[way](
-        zone, FLEET_ADMIN if way.startswith(("policy", "rollout")) else ROOT_OPERATOR
-    )
+    await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
 
 
 async def test_a_command_does_not_remove_what_is_enforced(zone: CutOffZone) -> None:
@@ -202,51 +197,19 @@ async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZ
     await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
     for way in (
         update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
-        policy(zone, ADMIN, "pin", **MINE),
-        rollout(zone, ADMIN, target={"policy": "local"}),
+        policy(zone, ADMIN, "pin", components=app("mine")),
     ):
         with pytest.raises(AccessDenied, match=LEAVING):
             await way
 
 
-async def lay(zone: CutOffZone, node: str, name: str, **state: Any) -> None:
-    """Gives a node the layer of a rollout that is later than all that is declared."""
-    attempt = facts_pb2.Attempt(
-        rollout=name,
-        target=f"{time.time_ns() // 1_000_000:013}-x",
-        state=facts_pb2.ROLLOUT_ATTEMPT_STATE_SUCCEEDED,
-        layer={"state": state},
-        before={"clears_policy": True},
+async def test_no_local_declaration_beats_an_enforced_policy(zone: CutOffZone) -> None:
+    await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
+    await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})
+    await update(zone, ADMIN, "spec.component_type", spec={"component_type": "other"})
+    assert effective_state(zone.here.state, ZONE, NODE).desired.components == app(
+        "pinned", {"mode": "strict"}
     )
-    record = facts_pb2.NodeAttempts(attempts=[attempt], count=1)
-    await zone.here.write(Key(ZONE, node, NODE_ATTEMPTS), record)
-    await zone.here.replica.nodes.caught_up()
-
-
-async def test_a_node_whose_layer_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
-    await create(zone, ADMIN, "n2", desired_state={"policy": "local"})
-    await lay(zone, "nodes/n2", "domains/global/rollouts/naming", policy="pin")
-    for way in (
-        update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={"policy": "local"}),
-        policy(zone, ADMIN, "pin", **MINE),
-        rollout(zone, ADMIN, target={"policy": "local"}),
-        rollout(zone, ADMIN, undoes="domains/global/rollouts/naming"),
-    ):
-        with pytest.raises(AccessDenied, match=LEAVING):
-            await way
-
-
-async def test_a_new_target_of_an_earlier_rollout_is_no_way_out(zone: CutOffZone) -> None:
-    await rollout(zone, ADMIN, target={"policy": "local"})
-    await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
-    edit = rollout_pb2.UpdateRolloutRequest(
-        rollout={
-            "name": f"domains/{ZONE}/rollouts/r",
-            "spec": {"target": {"policy": "local", **MINE}},
-        }
-    )
-    with pytest.raises(AccessDenied, match=LEAVING):
-        await RolloutMethods(zone.here.replica).update(edit, ADMIN)
 
 
 async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
@@ -271,24 +234,16 @@ async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
             "configuration_mode": mode,
         }
         await update(zone, ADMIN, "desired_state", desired_state=state)
-        await lay(
-            zone,
-            NODE,
-            f"domains/{ZONE}/rollouts/r",
-            components={"gateway": {"configuration": {"tls": None}}},
-            configuration_mode="CONFIGURATION_MODE_MERGE",
-        )
         desired = effective_state(zone.here.state, ZONE, NODE).desired
         assert MessageToDict(desired.components["app"].configuration) == {
             "tls": {"on": True},
             "own": 1,
         }
-        assert not desired.components
-    await command(zone, OPERATOR, document={"tls": {"on": True, "port": 1}})
+    await configure(zone, OPERATOR, {"tls": {"on": True, "port": 1}})
     await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
     for way in (
-        command(zone, OPERATOR, document={"site": 1, "tls": {"port": 1}}),
-        command(zone, OPERATOR, document={"site": 1, "tls": {"on": True}, "debug": 1}),
+        configure(zone, OPERATOR, {"site": 1, "tls": {"port": 1}}),
+        configure(zone, OPERATOR, {"site": 1, "tls": {"on": True}, "debug": 1}),
         update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys", "same-key"]}),
     ):
         with pytest.raises(AccessDenied, match=LEAVING):
@@ -318,7 +273,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
         ),
     ):
         await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
-        await zone.here.write(key, body)
+        await write(zone.here, key, body)
     with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
         await move(zone, mover, "yard")
     await move(zone, OPERATOR, "yard")
@@ -348,9 +303,15 @@ async def test_a_node_is_no_way_to_read_a_policy(zone: CutOffZone, way: str) -> 
     await WAYS_IN[way](zone, READER)
 
 
-async def test_a_rollout_or_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
+async def test_the_selector_of_a_stable_revision_is_no_way_to_read_it(zone: CutOffZone) -> None:
+    await zone.declare(
+        Key(ROOT, "policies/core", POLICY), policy_pb2.PolicySpec(tags=["new"], strategy={})
+    )
     with pytest.raises(AccessDenied, match=READING):
-        await rollout(zone, ADMIN, target={"policy": "core"})
+        await create(zone, ADMIN, "n2", spec={"tags": ["core"]})
+
+
+async def test_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
@@ -363,7 +324,9 @@ async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: 
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
     await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
-    await command(zone, OPERATOR, document={"mode": "strict"}, components={"agent": MINE})
+    await command(
+        zone, OPERATOR, components={"app": {"document": {"mode": "strict"}}, "agent": MINE}
+    )
     await policy(zone, ADMIN, "local", components={"agent": MINE})
     await create(zone, OPERATOR, "second-gateway", spec=PINNED)
     await create(zone, OPERATOR, "plain")
@@ -377,7 +340,7 @@ class Artifacts(ResourceMethods[artifact_pb2.Artifact]):
     check = staticmethod(ArtifactMethods.check)
 
 
-def content(digit: str, component: str = "gateway") -> artifact_pb2.ArtifactSpec:
+def content(digit: str, component: str = "app") -> artifact_pb2.ArtifactSpec:
     return artifact_pb2.ArtifactSpec(
         kind="ARTIFACT_KIND_PACKAGE",
         component=component,
@@ -445,21 +408,20 @@ async def test_a_write_reads_one_of_the_nodes_that_are_alike(
         return policies_of_node(facts, domain, subject, along)
 
     monkeypatch.setattr(policy_checks, "policies_of_node", noting)
-    await policy(zone, ADMIN, "local", components={"agent": MINE})
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
     with pytest.raises(AccessDenied, match=LEAVING):
-        await policy(zone, ADMIN, "own", components={"gateway": MINE})
+        await job(zone, ADMIN, app=MINE)
+    await job(zone, ADMIN, agent=MINE)
     assert len(read) < 5
 
 
 async def test_a_node_counts_before_the_read_model_has_its_change(
     zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await create(zone, FLEET_ADMIN, "n2", spec=PINNED)
+    await update(zone, FLEET_ADMIN, "spec.tags", spec={})
     await zone.here.replica.nodes.caught_up()
     monkeypatch.setattr(zone.here.replica.nodes, "work", lambda most: False)
-    await update(zone, FLEET_ADMIN, "spec.component_type", spec={"component_type": "camera"})
-    for own in ("camera", "gateway"):
-        with pytest.raises(AccessDenied, match=LEAVING):
-            await policy(zone, ADMIN, "own", components={own: MINE})
+    await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await job(zone, ADMIN, app=MINE)

@@ -8,24 +8,18 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.rollout.attempts import State
+from controller.fleet.twin.effective import effective_state
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.moves.moving_zone import call, refusal
-from tests.unit.controller.features.rollouts.obeying import declare, edit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     OK,
     add_nodes,
-    attempt,
-    attempts,
-    desired,
-    start,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
-from tools.lab.waiting import until
 
 OLD, NEW = f"domains/{ROOT}/policies/old", f"domains/{ROOT}/policies/new"
 
@@ -50,31 +44,20 @@ async def report(served: Controller, updater: str) -> None:
 
 
 async def create(served: Controller, policy: str, updater: str) -> None:
-    await call(served, "CreatePolicy", domain=ROOT, policy_id=policy, spec=web(updater))
+    spec = web(updater) | {"priority": int(policy == "new")}
+    await call(served, "CreatePolicy", domain=ROOT, policy_id=policy, spec=spec)
 
 
-async def roll_out(served: Controller, updater: str) -> None:
-    await start(served, target=web(updater))
-    await until(lambda: attempt(served, "n1") is State.UPDATING)
-    assert desired(served, "n1").components["web"].updater == updater
-    await report(served, updater)
-    await until(lambda: attempt(served, "n1") is State.SUCCEEDED)
-
-
-async def test_a_rollout_purges_once(served: Controller) -> None:
-    await roll_out(served, "purged")
-    await create(served, "new", "files")
-    await report(served, "files")
-    await call(served, "DeletePolicy", name=NEW)
-    assert desired(served, "n1").components["web"].updater == "removed"
+async def declare(served: Controller, node: str, override: Any) -> None:
+    await call(served, "UpdateNode", node={"name": f"nodes/{node}", "desired_state": override})
 
 
 async def test_no_change_of_a_policy_uncovers_a_purge(served: Controller) -> None:
     await create(served, "old", "purged")
     await create(served, "new", "files")
     assert OLD in await refusal(served, "DeletePolicy", name=NEW)
-    # Of equal priorities, the later write wins.
-    for name, spec in ((NEW, {"tags": ["x"]}), (NEW, {"priority": -1}), (OLD, {"version": "2"})):
+    # Of equal priorities, the name that sorts last wins.
+    for name, spec in ((NEW, {"tags": ["x"]}), (NEW, {"priority": -1}), (OLD, {"priority": 1})):
         assert OLD in await refusal(served, "UpdatePolicy", policy={"name": name, "spec": spec})
     for updater in ("removed", "purged"):
         await call(served, "UpdatePolicy", policy={"name": NEW, "spec": web(updater)})
@@ -89,13 +72,12 @@ async def test_no_change_of_a_node_uncovers_a_purge(served: Controller) -> None:
     await declare(served, "n1", web("purged"))
 
 
-async def test_no_edit_of_a_rollout_uncovers_a_purge(served: Controller) -> None:
+async def test_a_purge_counts_until_its_replacement_is_stable(served: Controller) -> None:
     await create(served, "old", "purged")
-    await roll_out(served, "files")
-    await edit(served, target={"components": {"db": {"updater": "files"}}})
-    await until(lambda: len(attempts(served, "n1")) == 2)
-    assert desired(served, "n1").components["web"].updater == "files"
-    assert OLD in attempts(served, "n1")[-1].reason
+    await create(served, "new", "files")
+    pending = web("removed") | {"strategy": {"needs_approval": True}}
+    await call(served, "UpdatePolicy", policy={"name": OLD, "spec": pending})
+    assert OLD in await refusal(served, "DeletePolicy", name=NEW)
 
 
 async def test_an_enforced_configuration_brings_no_removed_software_back(
@@ -106,4 +88,7 @@ async def test_an_enforced_configuration_brings_no_removed_software_back(
     await declare(served, "n1", web("removed"))
     spec = {"enforced": True, "components": {"web": {"configuration": {"tls": True}}}}
     await call(served, "CreatePolicy", domain=ROOT, policy_id="new", spec=spec)
-    assert desired(served, "n1").components["web"].updater == "removed"
+    assert (
+        effective_state(served.replica.state, ROOT, "nodes/n1").desired.components["web"].updater
+        == "removed"
+    )

@@ -10,26 +10,28 @@ import grpc
 import pytest
 
 from controller.errors.exceptions import AccessDenied
-from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.control import RolloutControl
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.revisions.history import history_of
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
+from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
     OLGA,
-    V2,
     add_node,
     edit,
     move,
+    override,
     serving_people,
     set_domain,
     start,
+    start_job,
     until_shown,
     version_of,
     write,
@@ -67,7 +69,12 @@ async def restart(served: Controller, by: Any) -> str:
 async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Controller) -> None:
     await freeze(served, "region")
     await freeze(served, "zone", allows_local_emergencies=True)
-    for call in (restart(served, ALICE), start(served, target=V2, override_constraints="mine")):
+    await start(served)
+    for call in (
+        restart(served, ALICE),
+        override(served, ALICE, "mine"),
+        start_job(served, action={"restart": {}}, override_constraints="mine"),
+    ):
         code, info, text = await refusal(call)
         assert (code, info.metadata["domain"]) == (DENIED, "region")
         assert "elections" in text
@@ -80,7 +87,8 @@ async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Controller) 
 async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Controller) -> None:
     await freeze(served, "global", allows_local_emergencies=True)
     assert await restart(served, ALICE) == "zone"
-    await start(served, target=V2, override_constraints="CVE-2026-1")
+    await start(served)
+    await override(served, ALICE, "CVE-2026-1")
     await until(lambda: version_of(served, "n1") == "2.0")
     records = (item.write.body() for item in served.replica.state.audits)
     noted = [(r.principal, r.message) for r in records if r.action == "constraints.overridden"]
@@ -88,21 +96,25 @@ async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Co
 
 
 async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Controller) -> None:
-    await start(served, target=V2, override_constraints="just in case")
+    await start(served)
+    await override(served, ALICE, "just in case")
     await until(lambda: version_of(served, "n1") == "2.0")
     await freeze(served, "region")
     kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
-    assert (kept.apply.target_version, kept.until_ms) == ("", 2**41)
+    assert (list(kept.apply.components), kept.until_ms) == ([], 2**41)
     await add_node(served, "n2")
     await until_shown(served, lambda each: each.waves[0].deferred == 1)
     assert not version_of(served, "n2")
 
 
-async def test_nobody_edits_the_emergency_of_somebody_with_more_rights(served: Controller) -> None:
+async def test_an_emergency_does_not_cover_the_next_revision(served: Controller) -> None:
     await freeze(served, "global")
-    await start(served, ADMIN, target=V2, node_filter="id = n1", override_constraints="CVE-2026-1")
+    await start(served, ADMIN)
+    await override(served, ADMIN, "CVE-2026-1")
     await until(lambda: version_of(served, "n1") == "2.0")
-    assert (await refusal(edit(served, ALICE, node_filter="")))[0] is DENIED
+    await edit(served, ALICE, components=app("3.0"))
+    await until_shown(served, lambda each: each.waves and each.waves[0].deferred == 1)
+    assert version_of(served, "n1") == "2.0"
 
 
 async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
@@ -119,14 +131,19 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
         zone.top.scripted.up.add(zone.here.name)
-        above = RolloutMethods(zone.top.replica)
-        creation = rollout_pb2.CreateRolloutRequest(
-            domain=ZONE, rollout_id="r1", spec={"target": V2, "override_constraints": "urgent"}
+        await zone.declare(Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0")))
+        above = RolloutControl(zone.top.replica)
+        request = rollout_pb2.ControlRolloutRequest(
+            name=f"domains/{ZONE}/policies/r1",
+            action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE,
+            reason="urgent",
         )
         with pytest.raises(AccessDenied, match="overriding a freeze"):
-            await above.create(creation, ZONE_ADMIN)
-        await above.create(creation, FLEET_ADMIN)
-        assert declaration_of(zone.here.state, ZONE, "rollouts/r1").revision.override_domain == ROOT
+            await above.control_rollout(request, ZONE_ADMIN)
+        await above.control_rollout(request, FLEET_ADMIN)
+        emergency = history_of(zone.here.state, ZONE, "r1").revisions[0].emergency
+        assert emergency is not None
+        assert emergency.domain == ROOT
 
 
 async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Controller) -> None:

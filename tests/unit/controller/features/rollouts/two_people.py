@@ -16,6 +16,7 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
     access_pb2,
+    artifact_pb2,
     connectivity_pb2,
     domain_pb2,
     job_pb2,
@@ -23,6 +24,7 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
     rollout_pb2,
+    supply_chain_pb2,
 )
 from tests.components import app, app_of, running_app
 from tests.unit.controller.harness import Controller
@@ -133,6 +135,17 @@ async def approve(served: Controller, by: Any = BOB, name: str = NAME, **fields:
 
 async def override(served: Controller, by: Any, reason: str) -> None:
     await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, reason=reason)
+
+
+async def offer(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:
+    spec = artifact_pb2.ArtifactSpec(
+        kind=supply_chain_pb2.ARTIFACT_KIND_PACKAGE,
+        component="app",
+        version=version,
+        digest=f"sha256:{digit * 64}",
+    )
+    request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=artifact, spec=spec)
+    await served.stub.CreateArtifact(request, **ADMIN)
 
 
 async def get_policy(served: Controller, name: str = NAME) -> policy_pb2.Policy:

@@ -1,0 +1,135 @@
+"""The revisions of a policy in the API: history, status, validation, release digests and retained releases."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.fleet.revisions.edits import EARLIER_REVISIONS
+from controller.fleet.revisions.marks import RolloutId, promoted
+from controller.sync.bundle.needed import needed_in, payloads_for_undo
+from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.identifiers import Key
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.components import app
+from tests.unit.controller.features.rollouts.two_people import (
+    ADMIN,
+    ALICE,
+    NAME,
+    approve,
+    control,
+    edit,
+    get_policy,
+    offer,
+    serving_people,
+    start,
+    write,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+
+DIGEST = f"sha256:{'a' * 64}"
+
+
+@pytest.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+    """The zone's only node has never connected, so no staged revision becomes stable by itself."""
+    async with serving_people(tmp_path) as controller:
+        await controller.stub.CreateNode(
+            node_pb2.CreateNodeRequest(domain="zone", node_id="n1"), **ADMIN
+        )
+        yield controller
+
+
+async def revisions(served: Controller) -> list[policy_pb2.PolicyRevision]:
+    request = policy_pb2.ListPolicyRevisionsRequest(name=NAME)
+    return list((await served.stub.ListPolicyRevisions(request, **ALICE)).revisions)
+
+
+async def promote(served: Controller) -> str:
+    revision = (await get_policy(served)).latest_revision
+    if draft := promoted(served.replica.state, RolloutId("zone", "r1", revision), 1):
+        await write(served, *draft)
+    return revision
+
+
+def delete_artifact(served: Controller, artifact: str) -> Any:
+    request = artifact_pb2.DeleteArtifactRequest(name=f"domains/zone/artifacts/{artifact}")
+    return served.stub.DeleteArtifact(request, **ADMIN)
+
+
+async def test_a_deleted_policy_keeps_its_history_and_undo_restores_it(served: Controller) -> None:
+    await start(served, strategy=None)
+    await served.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME), **ALICE)
+    assert [each.deleted for each in await revisions(served)] == [True, False]
+    await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, validate_only=True)
+    restored = await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE)
+    policy = await get_policy(served)
+    assert (policy.spec.components, policy.stable_revision) == (app("2.0"), restored)
+    assert len(await revisions(served)) == 3
+
+
+async def test_a_watch_shows_that_an_abort_degrades_the_policy(served: Controller) -> None:
+    await start(served)
+    watch = served.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="zone"), **ALICE)
+    assert not (await watch.read()).changed.degraded_reason
+    assert (await watch.read()).bookmark
+    revision = await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE, reason="it leaks")
+    while (step := await watch.read()).bookmark:
+        pass
+    watch.cancel()
+    assert (
+        step.changed.degraded_reason == f"revision {revision} was aborted by user:alice: it leaks"
+    )
+
+
+async def test_an_invalid_strategy_is_rejected_and_changes_nothing(served: Controller) -> None:
+    await start(served)
+    before = await revisions(served)
+    code, _, text = await refusal(
+        edit(served, components=app("3"), strategy={"on_failure": "ignore"})
+    )
+    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "spec.strategy.on_failure" in text
+    assert await revisions(served) == before
+
+
+async def test_a_changed_release_pauses_the_revision_until_a_retry(served: Controller) -> None:
+    await start(served)
+    await offer(served, "zone", "late", "2.0", "a")
+    [paused] = await revisions(served)
+    assert paused.state == policy_pb2.REVISION_STATE_PAUSED
+    assert "rollout retry zone/r1" in paused.reason
+    assert "has changed" in (await refusal(approve(served)))[2]
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
+    retried, _ = await revisions(served)
+    assert (retried.state, retried.release_digests) == (
+        policy_pb2.REVISION_STATE_PROGRESSING,
+        {"app": DIGEST},
+    )
+
+
+async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(served: Controller) -> None:
+    state, assignment = served.replica.state, Key("zone", "nodes/n1", NODE_ASSIGNMENT)
+    await offer(served, "zone", "old", "2.0", "a")
+    await start(served)
+    first = await promote(served)
+    await edit(served, components=app("3.0"))
+    assert f"revision {first} of {NAME}" in (await refusal(delete_artifact(served, "old")))[2]
+    assert await payloads_for_undo(state, "global") == {DIGEST: NAME}
+
+    await write(served, assignment, NODE_ASSIGNMENT.message(pins={NAME: first}))
+    for minor in range(EARLIER_REVISIONS + 1):
+        await promote(served)
+        await edit(served, components=app(f"4.{minor}"))
+    assert "nodes/n1 has version 2.0" in (await refusal(delete_artifact(served, "old")))[2]
+    assert await payloads_for_undo(state, "global") == {DIGEST: "nodes/n1"}
+    assert [each.release.digest for each in await needed_in(state, "zone")] == [DIGEST]
+
+    await write(served, assignment, NODE_ASSIGNMENT.message())
+    assert await payloads_for_undo(state, "global") == {}
+    await delete_artifact(served, "old")

@@ -1,0 +1,350 @@
+"""Revisions keep one order at all controllers, and their marks merge without losing a decision."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+
+from controller.fleet.revisions import marks
+from controller.fleet.revisions.controls import control
+from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
+from controller.fleet.revisions.history import PolicyHistory, history_of, revision_of
+from controller.fleet.revisions.marks import RolloutId
+from federation.errors import NotFound, WrongState
+from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
+from federation.writes.lost_changes import show_lost_changes
+from federation.writes.proposal import Proposal
+from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
+from tests.components import app, app_of
+from tests.federation_fixture import MemoryController, controller_below, root_controller
+
+OWNER = "region"
+LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+
+
+class Site:
+    """One controller's access to the owner's policy "p"."""
+
+    def __init__(self, controller: MemoryController) -> None:
+        self.controller, self.domain = controller, controller.identity.domain
+
+    @property
+    def history(self) -> PolicyHistory:
+        return history_of(self.controller.state, OWNER, "p", self.domain)
+
+    @property
+    def order(self) -> list[str]:
+        return [each.id for each in self.history.revisions]
+
+    def ids(self, *roles: str) -> list[str]:
+        return [each.id if (each := getattr(self.history, role)) else "" for role in roles]
+
+    def write(self, version: str | None, **fields: Any) -> str:
+        """Writes the policy, by default with a strategy. The version None deletes it."""
+        spec = (
+            None
+            if version is None
+            else policy_pb2.PolicySpec(components=app(version), **{"strategy": {}} | fields)
+        )
+        return self.controller.submit(
+            lambda p: write_policy(
+                p, OWNER, "p", spec, principal="user:a", unconfirmed=self.domain != OWNER
+            )
+        )
+
+    def release(self, version: str) -> str:
+        revision = self.write(version)
+        self.promote(revision)
+        return revision
+
+    def promote(self, revision: str) -> None:
+        self.mark(marks.promoted, revision, self.controller.now_ms)
+
+    def fail(self, revision: str, *, abort: bool, cause: str = "failure") -> bool:
+        return self.mark(
+            marks.stopped,
+            revision,
+            self.domain,
+            cause=cause,
+            abort=abort,
+            reason="",
+            principal="c",
+            now_ms=1,
+        )
+
+    def mark(self, change: Any, revision: str, *arguments: Any, **options: Any) -> bool:
+        """Applies a function of `marks`, and returns whether it had something to write."""
+        draft = change(
+            self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options
+        )
+        if draft is not None:
+            self.controller.submit(lambda p: p.write(*draft[0], draft[1], principal="c"))
+        return draft is not None
+
+    def control(self, action: str, **fields: Any) -> str:
+        request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action}", **fields)
+        user = f"user:{self.domain}"
+        return self.controller.submit(
+            lambda p: control(
+                p,
+                partial(p.write, principal=user),
+                history_of(p, OWNER, "p"),
+                request,
+                user,
+                p.wall_ms,
+            )
+        )
+
+    def is_paused(self, revision: str) -> bool:
+        return marks.marks_of(
+            self.controller.state, RolloutId(OWNER, "p", revision), self.domain
+        ).is_paused
+
+    def require_approval(self) -> None:
+        def draft(proposal: Proposal) -> None:
+            write = partial(
+                proposal.write, self.domain, f"domains/{self.domain}", principal="user:a"
+            )
+            write(DOMAIN_SPEC, DOMAIN_SPEC.message(parent=OWNER, requires_approval=True))
+            write(
+                APPROVAL_REQUIREMENT,
+                APPROVAL_REQUIREMENT.message(start_time={"seconds": proposal.wall_ms // 1000}),
+            )
+
+        self.controller.submit(draft)
+
+    def sync(self, other: Site) -> None:
+        self.controller.receive_from(other.controller)
+        other.controller.receive_from(self.controller)
+
+
+@pytest.fixture
+def root() -> Site:
+    return Site(root_controller())
+
+
+@pytest.fixture
+def owner(root: Site) -> Site:
+    """The policy's master-of-record. Its clock is behind, so its concurrent writes are the earlier ones."""
+    site = Site(controller_below(root.controller, "region-control", OWNER))
+    root.controller.now_ms += 1000
+    return site
+
+
+@pytest.fixture
+def zone(owner: Site) -> Site:
+    site = Site(controller_below(owner.controller, "zone-control", "zone"))
+    site.controller.now_ms += 1000
+    return site
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"tags": ["x"]},
+        {"priority": 1},
+        {"enforced": True},
+        {"strategy": None},
+        {"strategy": {"needs_approval": True}},
+    ],
+)
+def test_changing_the_snapshot_creates_a_revision(owner: Site, fields: dict[str, Any]) -> None:
+    first = owner.write("1")
+    assert [owner.write("1", **fields), first] == owner.order
+
+
+def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(owner: Site) -> None:
+    stable, aborted = owner.release("1"), owner.write("2")
+    owner.control("ABORT")
+    assert (
+        owner.write("2", strategy={"max_unavailable": 7}, constraints={"min_battery_pct": 9})
+        == aborted
+    )
+    history = owner.history
+    assert owner.ids("current", "target") == [aborted, stable]
+    assert history.strategy.max_unavailable == 7
+    spec = history.spec_of(history.revisions[1])
+    assert (app_of(spec).target_version, spec.constraints.min_battery_pct) == ("1", 9)
+
+
+def test_deletion_is_staged_and_recreation_continues_the_history(owner: Site) -> None:
+    stable, deletion = owner.release("1"), owner.write(None)
+    assert owner.history.spec is None
+    assert owner.ids("target", "stable") == [deletion, stable]
+    assert owner.write("1").startswith("3-")
+
+
+@pytest.mark.parametrize("strategy", [LAST_WRITE_WINS, MASTER_WINS])
+def test_the_latest_revision_follows_the_conflict_winner(
+    owner: Site, root: Site, strategy: Any
+) -> None:
+    owner.controller.set_strategy(OWNER, strategy)
+    base = owner.release("1")
+    owner.sync(root)
+    of_owner = [owner.write("2"), owner.write("3")][::-1]
+    of_root = [root.write("2")]
+    owner.sync(root)
+    won, lost = (of_root, of_owner) if strategy == LAST_WRITE_WINS else (of_owner, of_root)
+    assert owner.order == root.order == [*won, *lost, base]
+    assert [owner.write("4"), *won, *lost, base] == owner.order
+    assert [each.id for each in owner.history.revisions if each.is_loser] == lost
+
+
+def test_a_losing_removal_of_the_strategy_reaches_no_further_node(owner: Site, root: Site) -> None:
+    owner.controller.set_strategy(OWNER, MASTER_WINS)
+    base = owner.release("1")
+    owner.sync(root)
+    winner = owner.write("2")
+    root.write("3", strategy=None)
+    owner.sync(root)
+    assert owner.ids("current", "stable", "baseline") == [winner, base, ""]
+
+
+def test_nodes_keep_a_losing_edit_that_they_already_run(owner: Site, root: Site) -> None:
+    owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
+    owner.release("1")
+    owner.sync(root)
+    loser, winner = owner.write("2", strategy=None), root.write("3")
+    owner.sync(root)
+    assert owner.ids("current", "baseline") == [winner, loser]
+
+
+def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(
+    owner: Site, root: Site
+) -> None:
+    owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
+    base = owner.release("1")
+    owner.sync(root)
+    deletion, edit = owner.write(None), root.write("2")
+    owner.sync(root)
+    assert owner.order == [deletion, edit, base]
+    owner.controller.now_ms += 2000
+    owner.controller.submit(show_lost_changes)
+    assert owner.order == [edit, deletion, base]
+
+
+def test_a_winning_edit_of_the_strategy_keeps_its_revision_first(owner: Site, root: Site) -> None:
+    owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
+    base = owner.release("1")
+    owner.sync(root)
+    loser = owner.write("2")
+    root.write("1", strategy={"max_unavailable": 3})
+    owner.sync(root)
+    assert owner.order == [base, loser]
+
+
+def test_a_resume_does_not_lift_a_concurrent_pause(owner: Site, root: Site) -> None:
+    revision = owner.write("1")
+    owner.sync(root)
+    root.control("PAUSE")
+    owner.control("PAUSE")
+    owner.control("RESUME")
+    owner.sync(root)
+    assert owner.is_paused(revision)
+    owner.control("RESUME")
+    assert not owner.is_paused(revision)
+
+
+def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None:
+    revision = owner.write("1")
+    owner.sync(zone)
+    zone.fail(revision, abort=False)
+    assert zone.is_paused(revision)
+    owner.sync(zone)
+    assert owner.mark(marks.adopted, revision, OWNER)
+    assert owner.is_paused(revision)
+    owner.control("RESUME")
+    owner.sync(zone)
+    assert not owner.mark(marks.adopted, revision, OWNER)
+    assert not zone.fail(revision, abort=False)
+    assert not zone.is_paused(revision)
+    assert zone.fail(revision, abort=False, cause="another failure")
+
+
+def test_a_resume_never_lifts_an_abort(owner: Site, zone: Site) -> None:
+    stable, bad = owner.release("1"), owner.write("2")
+    owner.sync(zone)
+    zone.fail(bad, abort=True)
+    owner.sync(zone)
+    owner.control("RESUME")  # The owner has not adopted the abort yet.
+    assert owner.ids("target") == [stable]
+    with pytest.raises(WrongState, match="rollout retry region/p"):
+        owner.control("RESUME")
+    assert [owner.control("RETRY")] == owner.ids("target")
+    assert owner.history.revisions[0].is_retry
+
+
+def test_an_abort_that_races_with_the_promotion_is_a_pause(owner: Site, zone: Site) -> None:
+    revision = owner.write("1")
+    owner.sync(zone)
+    zone.fail(revision, abort=True)
+    owner.promote(revision)
+    owner.sync(zone)
+    assert (zone.ids("target"), zone.is_paused(revision)) == ([revision], True)
+    owner.control("RESUME")
+    owner.sync(zone)
+    assert not zone.is_paused(revision)
+
+
+def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: Site) -> None:
+    good = owner.release("1")
+    owner.write("2")
+    owner.control("ABORT")
+    owner.write("3", tags=["x"], strategy={"max_unavailable": 3})
+    owner.control("UNDO", skip_waves=True)
+    assert owner.history.spec == policy_pb2.PolicySpec(
+        components=app("1"), strategy={"max_unavailable": 3}
+    )
+    undo = owner.history.revisions[0]
+    assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (f"undo to {good}", True, False)
+
+
+def test_an_action_without_effect_is_an_error(owner: Site) -> None:
+    with pytest.raises(NotFound):
+        owner.control("PAUSE")
+    owner.write("1", strategy=None)
+    for action in ("PAUSE", "ABORT", "RESUME", "RETRY"):
+        with pytest.raises(WrongState, match="has no strategy"):
+            owner.control(action)
+    with pytest.raises(WrongState, match="no earlier revision"):
+        owner.control("UNDO")
+    with pytest.raises(NotFound, match="rollout history"):
+        owner.control("UNDO", revision="9-12345678")
+
+
+def test_pruning_keeps_the_revisions_that_any_domain_uses(owner: Site, zone: Site) -> None:
+    baseline, in_zone = owner.write("0", strategy=None), owner.release("1")
+    zone.require_approval()
+    owner.sync(zone)
+    # The owner's clock is behind the start of the requirement, which must not exempt these revisions.
+    released = [owner.release(f"2.{minor}") for minor in range(15)]
+    latest = owner.write("3")
+    assert owner.order == [latest, *released[::-1][: 1 + EARLIER_REVISIONS], in_zone, baseline]
+    assert revision_of(owner.controller.state, owner.history, released[0]) is not None
+    owner.sync(zone)
+    assert zone.ids("current", "baseline") == [in_zone, baseline]
+
+
+def test_a_history_that_never_becomes_stable_is_bounded(owner: Site) -> None:
+    stable = owner.release("1")
+    for minor in range(MAX_REVISIONS + 5):
+        owner.write(f"2.{minor}")
+    assert owner.order[MAX_REVISIONS + 1 :] == [stable]
+
+
+def test_a_history_is_cached_until_a_committed_change(owner: Site) -> None:
+    owner.write("1")
+    cached = owner.history
+
+    def draft_and_revert(proposal: Proposal) -> None:
+        mark = proposal.mark()
+        write_policy(proposal, OWNER, "p", None, principal="user:a")
+        assert history_of(proposal, OWNER, "p").spec is None
+        proposal.revert(mark)
+        write_policy(proposal, OWNER, "other", policy_pb2.PolicySpec(), principal="user:a")
+
+    owner.controller.submit(draft_and_revert)
+    assert owner.history is cached
