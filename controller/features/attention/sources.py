@@ -1,7 +1,7 @@
 """Runs the checks of `checks/`: finds the sources that a commit touches, and evaluates them.
 
 A source is what one evaluation covers: the name of a check and its target, such as "check_drift:nodes/{id}" or
-"check_rollout/{domain}/runs/{id}". "nodes/{id}" stands for all checks of that node.
+"StalledRollouts/domains/{domain}/jobs/{id}". "nodes/{id}" stands for all checks of that node.
 """
 
 from __future__ import annotations

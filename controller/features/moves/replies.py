@@ -22,7 +22,7 @@ from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
-from federation.events.aspects import COMMAND, DOMAIN_MOVE, NODE_ASSIGNMENT, RETIREMENT, ROLLOUT
+from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT, RETIREMENT
 from federation.events.identifiers import controller_id_of
 from federation.state.moves import known_moves, reply_to
 from federation.state.state import Applied
@@ -41,7 +41,7 @@ from souverix.trust.keys import new_tls_key
 RETRY_S = 2.0
 
 #: The aspects that begin work which a move would lose.
-_WORK = (COMMAND, ROLLOUT, NODE_ASSIGNMENT)
+_WORK = (COMMAND, JOB, NODE_ASSIGNMENT)
 
 #: Drafts an answer.
 Answer = Callable[[Proposal], None]

@@ -9,7 +9,7 @@ import pytest
 from controller.features.attention.checks.names import check_clash
 from controller.features.rollouts.run import Run, rollout_in
 from controller.fleet.facts import Home, home_of
-from federation.events.aspects import EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, ROLLOUT
+from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import is_declined, is_stranded, lost_in
@@ -25,7 +25,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
-from souverix.v1.rollout_pb2 import RolloutSpec
+from souverix.v1.job_pb2 import JobSpec
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
 
@@ -96,8 +96,8 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
 ) -> None:
     def declare_and_transfer(proposal: Proposal) -> None:
         write = partial(proposal.write, principal="user:a")
-        write(ROOT, "rollouts/r", EXISTENCE, facts_pb2.Existence(exists=True))
-        write(ROOT, "rollouts/r", ROLLOUT, RolloutSpec())
+        write(ROOT, "jobs/r", EXISTENCE, facts_pb2.Existence(exists=True))
+        write(ROOT, "jobs/r", JOB, JobSpec())
         for domain in ("a", "b"):
             record = transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
             write(*authority_key(domain), record)
@@ -109,7 +109,7 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = rollout_in(region.state, Run("staging", ROOT, "rollouts/r"))
+        rollout = rollout_in(region.state, Run("staging", ROOT, "jobs/r"))
         unseen.append(rollout and rollout.is_unseen)
     assert unseen == [False, True]
 
