@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from controller.features.rollouts import progress
 from controller.features.rotation import phases as rotation
 from controller.fleet.assignment import states as steps
 from controller.fleet.attestation import states
@@ -144,14 +143,6 @@ def machines() -> list[Machine]:
             "One update of a component of a node.",
             updates.State.STAGING,
             updates.TRANSITIONS,
-        ),
-        Machine(
-            "Rollout",
-            "controller/features/rollouts/progress.py",
-            "A rollout, in the domain that declares it. A change of the target begins it again. Any other edit, and a"
-            " retry, goes through its waves again.",
-            progress.State.WAITING,
-            progress.TRANSITIONS,
         ),
         Machine(
             "Update of a node by a rollout",

@@ -34,8 +34,8 @@ MAX_ENTRIES_BYTES: Final = 160 * 1024
 
 CUT: Final = "(cut)"
 
-#: The aspect and its field, at the beginning of a path.
-_FIELD: Final = re.compile(r"\w*\.?\w*")
+#: The aspect and its field, at the beginning of a path. Each field of a component counts separately.
+_FIELD: Final = re.compile(r'\w*(?:\.components\.(?:"[^"]*"|[^.]+))?\.?\w*')
 
 #: Bookkeeping, and what nodes report. Entries travel up whatever a domain's data policy says, so they hold no reports.
 NOT_SHOWN: Final = frozenset(

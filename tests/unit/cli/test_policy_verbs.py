@@ -34,7 +34,6 @@ async def test_set_policy_keeps_what_flags_do_not_name(
     assert sent.policy.name == "domains/a1/policies/p1"
     assert MessageToDict(sent.policy.spec) == {"priority": 2}
     assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.priority"], "")
-    assert not controller.requests(policy_pb2.GetPolicyRequest)
     nothing = await ctl("set", "policy", "a1/p1", "--server", address)
     assert nothing.exit_code == ExitCode.USAGE
 

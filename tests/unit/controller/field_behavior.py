@@ -16,6 +16,9 @@ Send = Callable[[Any], Awaitable[Any]]
 #: An import reports invalid entries as a failed precondition, and a missing signature is a denial.
 REJECTIONS = (code_pb2.INVALID_ARGUMENT, code_pb2.FAILED_PRECONDITION, code_pb2.PERMISSION_DENIED)
 
+#: Ignoring this output-only field would let a version change succeed and do nothing.
+REJECTED_OUTPUT = "souverix.v1.DesiredState.target_version"
+
 FORGED_TEXT = "forged-by-a-client"
 FORGED_NUMBER = 1_987_654_321
 
@@ -54,7 +57,9 @@ async def _status_code(send: Send, request: Any) -> int:
 async def check_output_only(send: Send, request: Any) -> None:
     """Checks that a dry run of a valid write accepts and ignores values in its output-only fields."""
     forged = deepcopy(request)
-    fields = list(marked_fields(forged, OUTPUT_ONLY))
+    fields = [
+        each for each in marked_fields(forged, OUTPUT_ONLY) if each[1].full_name != REJECTED_OUTPUT
+    ]
     if not fields:
         return
     for message, field in fields:

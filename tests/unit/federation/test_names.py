@@ -7,8 +7,10 @@ from functools import partial
 import pytest
 
 from controller.features.attention.checks.names import check_clash
-from controller.features.rollouts.run import Run, rollout_in
+from controller.features.rollouts.rollout import rollout_of
+from controller.features.rollouts.run import surroundings_of
 from controller.fleet.facts import Home, home_of
+from controller.fleet.rollout.runs import Run
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -109,8 +111,8 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = rollout_in(region.state, Run("staging", ROOT, "jobs/r"))
-        unseen.append(rollout and rollout.is_unseen)
+        rollout = rollout_of(region.state, Run("staging", ROOT, "jobs/r"))
+        unseen.append(rollout and surroundings_of(region.state, rollout, ()).is_unseen)
     assert unseen == [False, True]
 
 

@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import time
 from collections.abc import Hashable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.fixes.offers import MAX_IN_ITEM, Offer, Offers
@@ -42,7 +42,7 @@ _SEVERITIES: Final = {
 }
 
 #: Aspects that decide what is offered.
-_OF_OFFERS: Final = (
+_OF_OFFERS: Final[tuple[aspects.Aspect[Any], ...]] = (
     aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.EXISTENCE,
     aspects.AUTHORITY, aspects.DESIRED_STATE, aspects.NODE_SPEC, *REVISION_ASPECTS,
 )  # fmt: skip

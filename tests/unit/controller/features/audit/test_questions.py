@@ -217,7 +217,7 @@ def test_secrets_are_hidden_and_a_long_value_is_cut_around_its_change() -> None:
         return policy_pb2.PolicySpec(components=app(configuration=document))
 
     secret, listed, (_, old, new) = changes_between("p", spec(1), spec(2))
-    assert secret == ('p.configuration."a.b"', '"(hidden)"', '"(hidden)"')
+    assert secret == ('p.components.app.configuration."a.b"', '"(hidden)"', '"(hidden)"')
     assert listed[2] == '[{"p": "(hidden)"}]'
     assert old == f"(960 characters cut)...{'x' * 40}1{'y' * 159}...(841 characters cut)"
     assert "x2y" in new
@@ -303,7 +303,10 @@ async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> Non
 
 async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
     spec = {
-        "components": {"app": {"configuration": {f"k{n}": n for n in range(500)}}},
+        "components": {
+            "app": {"configuration": {f"k{n}": n for n in range(500)}},
+            "db": {"target_version": "9"},
+        },
         "priority": 7,
     }
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
@@ -313,6 +316,7 @@ async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
         "7",
         "(cut)",
     )
+    assert shown["policy.components.db.target_version"] == "9"
     assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
 
 

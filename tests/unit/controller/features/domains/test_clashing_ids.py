@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.facts import exists
+from controller.fleet.twin.effective import effective_state
 from federation.events.aspects import (
     ATTESTATION_DEMAND,
     COMMAND,
@@ -66,7 +67,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         await create_node(other, OTHER, "gw-1")
         await arrived(top, Key(OTHER, GATEWAY, PLACEMENT))
         await bind_alice(ours)
-        spec: Any = {"tags": ["pci"], "component_type": "gateway"}
+        spec: Any = {"tags": ["pci"]}
         await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
         await until(lambda: lost_in(ours.replica.state, GATEWAY), "the clash")
         yield tree
@@ -151,11 +152,14 @@ async def test_the_loser_is_not_moved_out_of_an_enforced_policy(tree: Tree) -> N
 async def test_no_policy_of_the_zone_takes_the_loser_out_of_an_enforced_one(tree: Tree) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
-    await tree["global"].replica.nodes.caught_up()
-    spec: Any = {"components": {"gateway": {"target_version": "mine"}}}
+    spec = policy_pb2.PolicySpec(components=app("mine"), enforced=True)
     request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="mine", spec=spec)
-    _, _, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
-    assert LEAVING in message
+    await tree[OURS].stub.CreatePolicy(request, **ALICE)
+    await tree[OURS].clock.advance(seconds=1)
+
+    effective = effective_state(tree[OURS].state, OURS, GATEWAY)
+    assert "mine" in [each.policy for each in effective.policies]
+    assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
 async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_request(

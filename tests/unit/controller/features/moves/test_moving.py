@@ -17,7 +17,7 @@ from controller.fleet.facts import exists, home_of
 from controller.fleet.rollout.runs import Run
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
-from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, POLICY, TRUST_CHAIN
+from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
 from federation.events.identifiers import Key
 from federation.state.moves import known_moves, move_key, reply_key, reply_to
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord
@@ -29,7 +29,6 @@ from souverix.v1 import (
     move_pb2,
     node_pb2,
     options_pb2,
-    policy_pb2,
     replica_pb2,
 )
 from tests.components import app
@@ -153,10 +152,10 @@ async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
 async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree: Tree) -> None:
     root = tree["global"]
     for region, version in (("a", "1.0"), ("b", "2.0")):
-        key = Key(region, "policies/base", POLICY)
         if region == "a":
             await tree["a"].create_policy("a", "base")
-        await tree[region].write(key, policy_pb2.PolicySpec(version="v1", components=app(version)))
+        policy = {"name": f"domains/{region}/policies/base", "spec": {"components": app(version)}}
+        await call(tree[region], "UpdatePolicy", policy=policy)
         await tree[region].create_policy(region, "other", durable_at="global")
     reply = await call(root, "StartMove", validate_only=True, **MOVE)
     assert reply.node_count == 1
@@ -197,6 +196,7 @@ async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree
     await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
     spec = {"components": app("2"), "strategy": {"max_unavailable": 1}}
     await call(zone, "CreatePolicy", domain="zone", policy_id="r", spec=spec, durable_at="global")
+    await zone.clock.advance(seconds=5)
     await zone.stop()
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
     await tree["a"].create_policy("a", "later", durable_at="global")

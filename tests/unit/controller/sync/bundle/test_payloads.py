@@ -43,8 +43,10 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 component=component, version=f"{number}.0", digest=digest(number)
             )
             await write(root, ROOT, f"artifacts/{number}", artifact=spec)
-        for_all = policy_pb2.PolicySpec(components=app("0.0"))
-        await write(root, ROOT, "policies/all", policy=for_all)
+        for_all = policy_pb2.PolicySpec(
+            components={"gateway": node_pb2.ComponentSpec(target_version="0.0")}
+        )
+        await root.submit(lambda p: write_policy(p, ROOT, "all", for_all, principal="user:a"))
         for domain, version in ((ZONE, "2.0"), (ROOT, "3.0")):
             await write(
                 root,

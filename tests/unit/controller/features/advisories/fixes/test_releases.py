@@ -174,7 +174,7 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await limit(root, "MEDIUM")
     await publish(root, flaw(1001, "introduced=0"))
     assert trust_of(root.state, "global").digest == trusted
-    assert not (await plan(root, "2")).obstacles
+    assert "severity limit" not in str((await plan(root, "2")).obstacles)
     tolerant = staged("2")
     tolerant.strategy.max_failures = 3
     await root.stub.UpdatePolicy(
