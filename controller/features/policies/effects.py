@@ -158,7 +158,7 @@ class Effects:
         self._changed_count += len(rows) if changes else 0
         self._effects.update(effects)
         self._warnings.update(warnings)
-        for key in (*effects, *warnings):
+        for key in effects.keys() | warnings.keys():
             self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_NAMED]
         if update.components:
             self.updated.setdefault(node.domain, []).append(rows)

@@ -169,6 +169,8 @@ def next_run(
     promotes = rollout.run.is_owner and _lead(
         before, run, rollout, around, is_stopping=stop is not None
     )
+    if rollout.run.is_owner:
+        run.has_completed = is_complete(run) or (before.has_completed and before.target == run.target)
     return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop, is_finished)
 
 

@@ -20,6 +20,7 @@ from controller.fleet.command.messages import command_facts, delivery_to
 from controller.fleet.connectivity.schedule import visit_within_ms
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.rollout.jobs import job_of
+from controller.fleet.rollout.runs import Run
 from controller.fleet.rollout.strategy import Limits, limits_of
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
@@ -81,7 +82,7 @@ def limits_for(step: Step, assignments: Assignments) -> Limits:
 
 
 def _is_active(step: Step, assignments: Assignments) -> bool:
-    """Returns whether a step can still change. After a rollout's last wave, a new failure is only a health alert."""
+    """Returns whether a step can still change. After a rollout's completion, a new failure is only a health alert."""
     if step.state in UNAVAILABLE or step.state == State.EXCUSED.value:
         return True
     is_success = step.state == State.SUCCEEDED.value
@@ -90,9 +91,13 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
         return job is not None and job.marks.stable_ms is None and not job.marks.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
-    if target is None or target.id != step.revision:
+    if history is None or target is None or target.id != step.revision:
         return False
-    return step.state in UNSUCCESSFUL or (is_success and not target.is_stable)
+    if not (is_success and target.is_stable):
+        return is_success or step.state in UNSUCCESSFUL
+    owner = history.owner
+    run = Run(owner, owner, history.subject).key_in(owner).read(assignments.facts)
+    return run is None or run.target != target.id or not run.has_completed
 
 
 class _Follower:

@@ -209,5 +209,5 @@ def test_redis_follows_its_file(fleet: Fleet) -> None:
     # A new node starts with the current version and password.
     fleet.add_node("far-2", FAR)
     wait_until(lambda: fleet.versions("fresh") == ["2.0"] * 4, "Redis on the new node")
-    renamed.reaches("COMPLETED", unchanged=4)
+    renamed.explains("SAFE")
     assert (fleet.versions("leaked"), fleet.diff()) == ([""] * 4, "")

@@ -319,6 +319,16 @@ async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
     assert not steps(controller, "n2")
 
 
+async def test_a_canary_that_dies_in_the_tail_protects_the_absent_nodes(controller: Controller) -> None:
+    await add_nodes(controller, "canary")
+    await add_nodes(controller, "away", is_live=False)
+    await start(controller, waves=[CANARY])
+    await update(controller, "canary")
+    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_TAIL)
+    await crash(controller, "canary")
+    await until_shown(controller, PAUSED)
+
+
 async def test_a_node_that_is_down_gets_the_fix_before_its_wave(controller: Controller) -> None:
     await add_nodes(controller, "canary", "n1")
     strategy: Any = {"waves": [CANARY], "max_unavailable": 1, "condition": "health = OK"}

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from controller.fleet.rollout.runs import Run
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from tests.federation_fixture import ROOT
 
 from controller.fleet.assignment.following import HEARTBEAT_RECHECK_MS, needs_following
 from controller.fleet.assignment.record import outline_of
@@ -48,14 +51,16 @@ def test_deadlines_lead_to_the_end_of_the_soak_which_needs_a_heartbeat() -> None
     assert (site.state(), site.follow().deadline_ms) == (State.SUCCEEDED, None)
 
 
-@pytest.mark.parametrize("is_stable", [False, True])
-def test_a_late_failure_counts_only_until_the_revision_is_stable(is_stable: bool) -> None:
+@pytest.mark.parametrize("has_completed", [False, True])
+def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_completed: bool) -> None:
     site = soaked()
-    if is_stable:
-        site.promote()
-    assert needs_following(outline_of(site.node.record), site.node.assignments) != is_stable
+    site.promote()
+    run = RolloutRun(target=site.node.record.steps[0].revision, has_completed=has_completed)
+    key = Run(ROOT, ROOT, "policies/base").key_in(ROOT)
+    site.submit(lambda proposal: proposal.write(*key, run, principal="controller:root"))
+    assert needs_following(outline_of(site.node.record), site.node.assignments) != has_completed
     site.report(V2, DOWN)
-    assert site.state() is (State.SUCCEEDED if is_stable else State.STUCK)
+    assert site.state() is (State.SUCCEEDED if has_completed else State.STUCK)
 
 
 def test_a_node_that_loses_the_target_no_longer_counts_as_updated() -> None:
