@@ -170,7 +170,9 @@ def next_run(
         before, run, rollout, around, is_stopping=stop is not None
     )
     if rollout.run.is_owner:
-        run.has_completed = is_complete(run) or (before.has_completed and before.target == run.target)
+        run.has_completed = is_complete(run) or (
+            before.has_completed and before.target == run.target
+        )
     return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop, is_finished)
 
 

@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from controller.fleet.assignment.states import State
 
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
 from federation.events.aspects import EXISTENCE
@@ -319,7 +319,9 @@ async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
     assert not steps(controller, "n2")
 
 
-async def test_a_canary_that_dies_in_the_tail_protects_the_absent_nodes(controller: Controller) -> None:
+async def test_a_canary_that_dies_in_the_tail_protects_the_absent_nodes(
+    controller: Controller,
+) -> None:
     await add_nodes(controller, "canary")
     await add_nodes(controller, "away", is_live=False)
     await start(controller, waves=[CANARY])

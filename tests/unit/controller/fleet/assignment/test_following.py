@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from controller.fleet.rollout.runs import Run
-from souverix.internal.v1.facts_pb2 import RolloutRun
-from tests.federation_fixture import ROOT
 
 from controller.fleet.assignment.following import HEARTBEAT_RECHECK_MS, needs_following
 from controller.fleet.assignment.record import outline_of
@@ -13,9 +10,12 @@ from controller.fleet.assignment.states import State
 from controller.fleet.assignment.stepping import Started, start_job_step
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
+from controller.fleet.rollout.runs import Run
 from federation.events.aspects import DELIVERY, LINK_STATE, NODE_ASSIGNMENT
+from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import command_pb2
 from souverix.v1.connectivity_pb2 import LinkState
+from tests.federation_fixture import ROOT
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     SOAK_MS,
