@@ -26,7 +26,7 @@ from souverix.trust.principals import is_member
 from souverix.v1 import audit_pb2, outage_pb2
 
 #: What a domain hands down to those below it. "" is the domain itself, with its rules.
-INHERITED = frozenset({"", "policies", "rollouts", "bindings", "artifacts", "revocations"})
+INHERITED = frozenset({"", "policies", "jobs", "bindings", "artifacts", "revocations"})
 
 
 class Decisions:

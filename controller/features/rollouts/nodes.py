@@ -41,7 +41,7 @@ _BY_ID, _BY_FILTERS = -1, -2
 #: How a step is counted. A step in an unknown state counts as silent.
 _STEP_STATES: Final = {int(each): each.name.lower() for each in State} | {
     int(State.DRIFTED): "failed",
-    int(State.INCONCLUSIVE): "unchanged",
+    **dict.fromkeys(NO_VERDICT, "unchanged"),
 }
 
 
