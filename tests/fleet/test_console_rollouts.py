@@ -21,7 +21,7 @@ def test_a_revision_is_rolled_back(fleet: Fleet, action: str, is_degraded: bool)
     assert config_of(node) == {"port": 2}
     assert f"/do/{action}-rollout" in console_page(fleet, PAGE).text
 
-    console_page(fleet, f"/do/{action}-rollout?name={POLICY}", {})
+    console_page(fleet, f"/do/{action}-rollout?name={POLICY}", {"skip-waves": ""})
     fleet.advance(seconds=30)
 
     assert config_of(node) == {"port": 1}
