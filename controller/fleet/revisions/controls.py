@@ -104,6 +104,10 @@ class _Action:
     def override(self, domain: str) -> str:
         """Declares an emergency for the latest revision."""
         self._require_latest()
+        views = domain_views(self.facts, self.history)
+        if any(each.latest and each.latest.is_under_review for each in views):
+            # Rewriting the spec changes its etag, so that nobody approves an emergency without having seen it.
+            draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
         emergency = EmergencyOverride(
             reason=self.request.reason, domain=domain, principal=self.principal
         )

@@ -241,13 +241,12 @@ class PolicyHistory:
     def authors(self) -> set[str]:
         """The principals who cannot approve the policy, because they have changed it since its last approval."""
         authors, latest = set(self.index.authors), self.latest
-        if (
-            latest
-            and latest.marks.emergency
-            and latest.marks.emergency != latest.marks.approved_emergency
-        ):
-            authors.add(latest.marks.emergency.principal)
-        if latest and latest.marks.approval is None:
+        if latest is None:
+            return authors
+        if (emergency := latest.marks.emergency) and emergency != latest.marks.approved_emergency:
+            authors.add(emergency.principal)
+        # A requirement that was unknown at the last edit may hold the revision back in another domain.
+        if not (latest.is_under_review and latest.is_approved):
             authors.add(latest.record.author)
         return authors
 

@@ -20,15 +20,18 @@ from google.protobuf.struct_pb2 import Struct
 from controller.auth.roles import Role
 from controller.fleet.enrollment.hardware import node_spec_of
 from controller.fleet.facts import Facts
+from controller.fleet.revisions.history import histories_in
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.documents import merge
 from controller.fleet.twin.domain import live_subtree
+from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import (
     PolicyAt,
     effective_state,
     named_policy,
     policies_along,
+    policies_at,
     policies_of_node,
     versions_in,
 )
@@ -185,8 +188,8 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
             if policy.spec.enforced and policy.spec.tags:
                 _require_operator(change, policy)
         return
-    # The node gets the stable revisions first, and those can have other selectors than the current ones.
-    for read in (policies_along, stable_along):
+    # The node can get any of these revisions, and their selectors can differ.
+    for read in (_current_at_owners, policies_along, stable_along):
         before = (
             policies_of_node(change.before, source, subject, _policies_along(change, source, read))
             if source
@@ -299,15 +302,23 @@ def _has_foreign_policy(change: FactChange, domain: str) -> bool:
         lambda: (
             not all(
                 change.has_role(Role.OPERATOR, each.domain)
-                for read in (policies_along, stable_along)
+                for read in (_current_at_owners, policies_along, stable_along)
                 for each in _policies_along(change, domain, read)
             )
         ),
     )
 
 
+def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAt]:
+    """Like `policies_along`, but ignores downstream approval requirements, which must not suspend enforcement."""
+    histories = (each for owner in path_to(facts, domain) for each in histories_in(facts, owner))
+    return policies_at((each, each.current) for each in histories)
+
+
 def _policies_along(
-    change: FactChange, domain: str, read: Callable[[Facts, str], list[PolicyAt]] = policies_along
+    change: FactChange,
+    domain: str,
+    read: Callable[[Facts, str], list[PolicyAt]] = _current_at_owners,
 ) -> list[PolicyAt]:
     return change.once((read, domain), lambda: read(change.before, domain))
 

@@ -10,13 +10,13 @@ from unittest.mock import patch
 from controller.auth.authorizer import Authorizer, sees_all
 from controller.auth.roles import Role
 from controller.features.nodes import history as node_history
+from controller.fleet.revisions.history import PolicyHistory
 from controller.rpc import past as node_past
 from controller.rpc.blobs import BlobDownloads
 from controller.rpc.facts import (
     approval_checks,
     freeze_checks,
     policy_checks,
-    rollout_checks,
     supply_checks,
 )
 from controller.rpc.facts.rules import RULES, FactRule
@@ -111,7 +111,7 @@ FAULTS = {
         [("restore_what_lost", _OPERATOR)],
     ),
     "authors-approve": Fault(
-        _without(rollout_checks),
+        lambda: patch.object(PolicyHistory, "authors", set()),
         "rollout needs no approval",
         [("approve_alone", {"at": "zone-a", "rollout": "one", "clears": False})],
     ),

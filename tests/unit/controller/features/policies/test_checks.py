@@ -203,6 +203,17 @@ async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZ
             await way
 
 
+async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: CutOffZone) -> None:
+    await create(zone, ADMIN, "n2", spec={"tags": ["new"]})
+    domain = {"name": f"domains/{ZONE}", "spec": {"requires_approval": True}}
+    await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=domain), ADMIN)
+    await zone.top.receive_from(zone.here)
+    enforced = policy_pb2.PolicySpec(enforced=True, tags=["new"], components=app("pinned"))
+    await zone.declare(Key(ROOT, "policies/pin-new", POLICY), enforced)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await update(zone, ADMIN, "spec.tags", "nodes/n2", spec={})
+
+
 async def test_no_local_declaration_beats_an_enforced_policy(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
     await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})

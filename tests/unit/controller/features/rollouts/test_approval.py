@@ -113,11 +113,13 @@ async def test_a_new_strategy_takes_effect_only_with_an_approval(served: Control
 
 async def test_an_emergency_takes_effect_only_with_an_approval(served: Controller) -> None:
     await approved_for_one_node(served)
+    read = await get_policy(served)
     await override(served, BOB, "urgent")
+    assert (await refusal(approve(served, ADMIN, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
     history = history_of(served.replica.state, "zone", "r1")
     assert (history.awaits_approval, history.revisions[0].emergency) == (True, None)
     assert (await refusal(approve(served, BOB)))[0] is DENIED
-    await approve(served, ADMIN)
+    await approve(served, ALICE)
     assert history_of(served.replica.state, "zone", "r1").revisions[0].emergency
 
 
