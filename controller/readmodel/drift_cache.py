@@ -7,7 +7,7 @@ itself is made in `controller/fleet/twin/drift.py`.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from controller.fleet.assignment import record
@@ -38,6 +38,7 @@ from federation.events.aspects import (
     DESIRED_STATE,
     DRIFT_WAIVER,
     EXISTENCE,
+    NODE_ASSIGNMENT,
     NODE_SPEC,
     PLACEMENT,
     POLICY,
@@ -45,6 +46,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.state.state import State
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`.
@@ -127,23 +129,27 @@ class Basis(NamedTuple):
     inputs: bytes = UNSHARED
 
 
-def inputs_of(bodies: Bodies, node: AssignedNode) -> bytes:
+def inputs_of(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
     """Returns the digest of the node's facts that its drift is computed from. Tags are not included, because only those
-    that policies name have an effect.
+    that policies name have an effect. `assigned` is called only if the node has an assignment, or is to get one.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
         return UNSHARED
     desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
-    parts += [spec.component_type.encode(), *_assignment_inputs(node)]
+    parts.append(spec.component_type.encode())
+    placement = bodies.get(PLACEMENT)
+    if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
+        parts += _assignment_inputs(assigned(), placement)
     if actual is not None:
         parts += _report_inputs(actual, spec)
     return _digest(parts)
 
 
-def _assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
-    placement = PLACEMENT.read(node.facts, node.domain, node.subject)
+def _assignment_inputs(
+    node: AssignedNode, placement: facts_pb2.Placement | None
+) -> Iterator[bytes]:
     # A pinned revision may have left the history. Its tags are then not among those of the cache key.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     yield bytes([record.is_in_transit(node.record, placement), *is_selected])

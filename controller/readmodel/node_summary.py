@@ -84,6 +84,7 @@ from federation.events.aspects import (
     LINK_STATE,
     NODE_ASSIGNMENT,
     NODE_SPEC,
+    PLACEMENT,
     RETURN_INCIDENT,
 )
 from federation.events.codec import Write
@@ -306,7 +307,7 @@ def summarise(
     fields |= _copied(_STEADY_READERS, bodies) | _derived(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
-    if winners.get(NODE_ASSIGNMENT) is not None:
+    if NODE_ASSIGNMENT in bodies:
         record = assignment_of(facts, domain, subject)
         fields["steps"] = outline_of(record)
         fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
@@ -350,7 +351,7 @@ NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, INVENTORY,
-    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
+    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS, PLACEMENT, NODE_ASSIGNMENT,
     *TRUST_ASPECTS,
 })  # fmt: skip
 

@@ -43,8 +43,9 @@ class Summariser:
         def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
             if not domain_inputs.has_supply_policy:
-                assignments = analyzer.assignments(node_at.home.domain)
-                inputs = inputs_of(bodies, assignments.of(node_at.subject))
+                inputs = inputs_of(
+                    bodies, lambda: analyzer.assignments(node_at.home.domain).of(node_at.subject)
+                )
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()

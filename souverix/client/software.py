@@ -63,7 +63,7 @@ def declared_versions(spec: policy_pb2.PolicySpec | node_pb2.DesiredState) -> di
 
 def reported_versions(actual: node_pb2.ActualState) -> dict[str, str]:
     """Returns the version of each component that reports one."""
-    return {each.name: each.version for each in actual.components if each.version}
+    return {each.name: each.version for each in actual.components if each.name and each.version}
 
 
 def format_versions(versions: Mapping[str, str]) -> str:

@@ -126,7 +126,7 @@ class NodeExplanations(Part):
     async def explain_node(
         self, request: node_pb2.ExplainNodeRequest, caller: Caller
     ) -> node_pb2.ExplainNodeResponse:
-        """Returns the events behind one field of a node."""
+        """Returns the events behind one field of a node. Raises `InvalidField` if the field is unknown or ambiguous."""
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         path = _path_of(request.field)
         state = self._replica.state

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.effective import policies_along
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
@@ -16,6 +17,7 @@ from federation.events.aspects import NODE_ASSIGNMENT
 from federation.state.state import Applied
 from souverix.internal.v1 import assignment_pb2
 from tests.examples import examples
+from tests.unit.controller.fleet.twin import drift_steps
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
 
@@ -117,6 +119,25 @@ def test_only_a_step_that_goes_on_well_does_not_have_its_node_read_again() -> No
             rebuilt.work(1000)
             assert contents(followed.live.columns) == contents(rebuilt.columns)
     assert read == ["UPDATING", "STUCK", "SOAKING", "FAILED"]
+
+
+def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
+    tree = drift_steps.tree_with_node()
+    drift_steps.add_node(tree, "nodes/n2")
+    for subject in ("nodes/n1", "nodes/n2"):
+        drift_steps.report(tree, subject=subject, reported_version="1.0")
+    drift_steps.put_policy(tree, "global", target_version="2.0", strategy={})
+    (policy,) = policies_along(tree.state, "global")
+    drift_steps.put(
+        tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision})
+    )
+
+    live = LiveColumns(tree.state, Changes(), lambda: tree.now_ms)
+    live.begin()
+    live.work(1000)
+
+    rows = contents(live.columns).items()
+    assert {name: row.drift_unassigned for name, row in rows if row} == {"n1": 0, "n2": 1}
 
 
 def test_an_ended_waiver_counts_no_more() -> None:

@@ -101,7 +101,7 @@ async def test_the_phase_follows_the_updates_of_all_components(active: Controlle
         ("4:SUCCEEDED", "5:SUCCEEDED 2:ROLLED_BACK", "ACTIVE"),
     ]:
         await report(active, state(app=updates, modem=modem))
-        assert await phase(active) == expected, (app, modem)
+        assert await phase(active) == expected, (updates, modem)
 
 
 async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Controller) -> None:
