@@ -46,7 +46,6 @@ Permissions = tuple[Permission, ...]
 OPERATE: Permissions = (Permission.OPERATE,)
 POLICIES: Permissions = (Permission.POLICIES,)
 VERSIONS: Permissions = (Permission.VERSIONS,)
-POLICIES_AND_VERSIONS: Permissions = (Permission.POLICIES, Permission.VERSIONS)
 
 
 def freshness_of(replica: Replica) -> Freshness:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from controller.fleet.revisions.edits import write_policy
 from controller.sync.bundle.needed import needed_in
 from controller.sync.bundle.payloads import choose, payloads_in
 from federation.errors import NotFound
