@@ -45,6 +45,7 @@ _ONLY: Final = {
     "DomainMove": "parent successor phase open_writers",
     "RolloutMarks": "approval stops resumes retries emergency",
     "RolloutApproval": "approver strategy",
+    "RolloutStop": "abort reason domain",
     "RolloutRun": "state released_waves",
     "JoinTokenRecord": "spec revoked use_count",
 }

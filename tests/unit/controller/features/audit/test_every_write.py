@@ -79,7 +79,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
     await check(
         "WaiveDrift",
         "waive",
-        "-> target_version",
+        "-> components.app.target_version",
         **n1,
         field="components.app.target_version",
         any_value=True,
@@ -184,11 +184,12 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
         )
         if kind == "Artifact":
             await check("AttachEnvelope", "attach", "envelopes[0]", name=name, envelope=envelope)
-        for action in ("PAUSE", "RESUME", "ABORT") if kind == "Policy" else ():
+        controls = {"PAUSE": "stops[0]", "RESUME": "resumes:  -> 1", "ABORT": "abort"}
+        for action, change in controls.items() if kind == "Policy" else ():
             await check(
                 "ControlRollout",
                 action.lower(),
-                f"-> {action}",
+                change,
                 name=name,
                 action=f"ROLLOUT_ACTION_{action}",
             )
