@@ -250,13 +250,14 @@ class _Follower:
     def _refresh(self, step: Step) -> bool:
         """Updates what a step expects after other sources changed its components.
 
-        Returns False if the step's revision no longer has any effect on them.
+        Returns False if the step's revision no longer has any effect on them, or if the step has taken the node down:
+        a recovery with other values must not count in the revision's favor.
         """
         node = self._node
         expected = node.expected(node.rendered, _names(step))
         if _specs_of(expected) == _specs_of(step.components) or node.obstacle:
             return True
-        if not (expected and self._has_effect(step)):
+        if step.state == State.STUCK.value or not (expected and self._has_effect(step)):
             return False
         earlier = {each.name: each for each in step.components}
         for each in expected:

@@ -207,3 +207,13 @@ def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> Non
     site.write(LINK_STATE, link)
     site.follow()
     assert site.state() is State.INCONCLUSIVE
+
+
+def test_hiding_only_the_value_that_broke_a_node_does_not_make_it_a_successful_canary() -> None:
+    site = running()
+    site.edit({"sip": spec("2.0", port=0)})
+    site.step()
+    site.report({"sip": spec("2.0", port=0)}, DOWN)
+    site.override(sip=spec(port=1))
+    site.report({"sip": spec("2.0", port=1)})
+    assert site.state() is State.INCONCLUSIVE
