@@ -63,7 +63,7 @@ MOVING_MS = 2_500
 UNTROUBLED = 0.4
 
 #: The parent of each controller in the fleets of `simulate_rollouts`.
-ROLLOUT_TREES = ((0, 0, 0), (0, 0, 1), (0, 0, 1, 1), (0, 0, 0, 1))
+ROLLOUT_TREES = ((0, 0, 0), (0, 0, 0), (0, 0, 1), (0, 0, 1), (0, 0, 1, 1))
 
 
 def simulate(seed: int, *, verbose: bool = False) -> Figures:

@@ -73,6 +73,15 @@ class AtRest:
         for name, status in self.statuses.items():
             require(not total(status.waves, *IN_PROGRESS), "I19", f"a step of {name} never ends")
 
+    def unfinished(self) -> list[rollout_pb2.Rollout]:
+        """Returns the rollouts that are not complete, except those of aborted jobs, which are final."""
+        jobs, aborted = self._rollouts.users.jobs, rollout_pb2.ROLLOUT_STATE_ABORTED
+        return [
+            e
+            for e in self.statuses.values()
+            if not (e.complete or (e.name in jobs and e.state == aborted))
+        ]
+
     def check_up_to_date(self) -> None:
         """I19: only `noWayBack` keeps a node out of date."""
         for twin, component, wanted in self._out_of_date():
@@ -84,8 +93,8 @@ class AtRest:
 
     def check_finished(self) -> None:
         """I19: all nodes are up to date, and all rollouts, jobs and prunes have completed."""
-        for status in self.statuses.values():
-            require(status.complete, "I19", f"{_describe(status)}, and never completes")
+        unfinished = [_describe(each) for each in self.unfinished()]
+        require(not unfinished, "I19", f"these never complete: {unfinished}")
         self.check_up_to_date()
         require(not self._rollouts.users.to_prune, "I19", "a policy is never pruned")
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.engine import Decision, Engine, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.following import Followed, follow
-from controller.fleet.assignment.record import write_assignment
+from controller.fleet.assignment.record import assignment_of, open_steps, write_assignment
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.messages import delivery_key
@@ -36,8 +36,9 @@ if TYPE_CHECKING:
     from tests.simulation.replica import Replica
     from tests.simulation.rollouts.harness import Rollouts
 
-#: How long a leader collects changes before it processes them.
-BATCH_MS = (20, 120)
+#: How long a leader collects changes before it processes them. Long batches save CPU time, but the faults last only
+#: seconds, and rollouts must progress during them.
+BATCH_MS, BATCH_DURING_FAULTS_MS = (200, 500), (40, 160)
 
 #: A fleet is at rest if no deadline is closer than this.
 HORIZON_MS = 60_000
@@ -80,7 +81,8 @@ class Leader:
         self._queue.update(dict.fromkeys(keys))
         if self._queue and not (self._is_scheduled or self._pending_writes):
             self._is_scheduled = True
-            self._replica.later(self._fleet.world.between(*BATCH_MS), self._work)
+            batch_ms = BATCH_MS if self._fleet.healed else BATCH_DURING_FAULTS_MS
+            self._replica.later(self._fleet.world.between(*batch_ms), self._work)
 
     def note(self, applied: Applied) -> None:
         """Queues the work that a commit causes."""
@@ -152,7 +154,7 @@ class Leader:
             self._pending_writes -= 1
             if isinstance(rest, Decision):
                 self._submit(key, partial(self._write_decision, decision=rest))
-            self.queue([key] if error is None else [])
+            self.queue([key] if error is None and isinstance(key, Run) else [])
 
         self._pending_writes += 1
         self._replica.submit(write, done)
@@ -243,6 +245,7 @@ class Leader:
         elif is_calling:
             delivered = self._desired.maintained_state(domain, node.name, self._now_ms()).apply
             self._rollouts.checks.delivering(state, node, delivered)
+            node.open_steps = open_steps(assignment_of(state, domain, node.subject))
             node.receive(delivered)
         if link is None or link.mode != mode:
             link = connectivity_pb2.LinkState(mode=mode)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from controller.fleet.assignment.record import Step
 from controller.fleet.twin.configuration_drift import configuration_hash
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import node_pb2
@@ -85,6 +86,8 @@ class Node:
         self.restarts: list[tuple[str, Values]] = []
         #: The IDs of the steps whose target ran successfully.
         self.soaked: set[str] = set()
+        #: The steps that the last delivery belongs to. Its terms name only the newest.
+        self.open_steps: list[Step] = []
         #: Whether each command succeeded, by ID.
         self.commands: dict[str, bool] = {}
         self.was_offline = self.was_moved = self.has_failed = self.has_failed_late = False
@@ -156,18 +159,27 @@ class Node:
         if self.update is not None:
             return
         parts, terms = self._delivered.components, self._delivered.terms
+        self.soaked.update(step.id for step in self.open_steps if self._runs(step))
         groups = [(list(terms.components), terms.attempt)]
         groups += [([name], "") for name in sorted(parts) if name not in terms.components]
         for names, step in groups:
             targets = {name: self.components[name].target(parts[name]) for name in names}
             targets = {n: each for n, each in targets.items() if each != self.components[n].values}
-            if not (targets or any(self.components[name].is_down for name in names)):
-                self.soaked.add(step)
             if targets := {
                 n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)
             }:
                 self._start(Update(dict(parts), targets, step, terms.soak_time.ToMilliseconds()))
                 return
+
+    def _runs(self, step: Step) -> bool:
+        """Returns whether a step's components are healthy and as delivered, whichever update brought them there."""
+        parts = self._delivered.components
+        components = [
+            (self.components[e.name], parts[e.name]) for e in step.components if e.name in parts
+        ]
+        return bool(components) and all(
+            c.target(part) == c.values and not c.is_down for c, part in components
+        )
 
     def _start(self, update: Update) -> None:
         self._world.trace(f"{self.name} starts {update.targets} {update.step}")

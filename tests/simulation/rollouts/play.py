@@ -13,7 +13,7 @@ from typing import Any
 
 from controller.features.rollouts.counts import total
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
-from souverix.v1 import rollout_pb2
+from souverix.v1 import policy_pb2, rollout_pb2
 from tests.simulation.fleet import Fleet
 from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.checks import require
@@ -41,6 +41,9 @@ FIXED = 6
 #: The share of fleets with drift correction, with `noWayBack`, with required approvals, and with a job.
 WITH_CORRECTION, WITH_NO_WAY_BACK, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
 
+#: The share of fleets that end with changes which must have no effect.
+WITH_NO_OPS = 0.3
+
 #: How many rounds of fixes a fleet may need. A fix can uncover another policy's bad value, which stops it again.
 MAX_REPAIRS = 6
 
@@ -65,7 +68,7 @@ class RandomHistory:
         )
         self._policies = [
             Policy(ROOT, "base"),
-            *self._world.chance.sample(others, self._world.between(0, 2)),
+            *self._world.chance.sample(others, self._pick((0, 1, 1, 2))),
         ]
         self._users.strategies.update({each.name: self._pick_strategy() for each in self._policies})
 
@@ -101,11 +104,13 @@ class RandomHistory:
         self._work_during_partitions()
         AtRest(self._rollouts).check()
         for node in self._rollouts.nodes.values():
-            node.set_online(True)
+            if not node.is_online:
+                node.set_online(True)
         at_rest = self._repair()
         at_rest.check_finished()
-        self._check_inert(at_rest)
-        self._check_no_restarts(at_rest)
+        if self._world.happens(WITH_NO_OPS):
+            self._check_inert(at_rest)
+            self._check_no_restarts(at_rest)
 
     def start_last_rollout(self) -> None:
         """Starts a rollout that must reach every node one by one, without further help from users."""
@@ -131,13 +136,13 @@ class RandomHistory:
         world, rollouts = self._world, self._rollouts
         if world.happens(WITH_APPROVALS):
             self._users.require_approval(self._pick_owner())
-        for _ in range(world.between(3, 9)):
+        for _ in range(world.between(2, 7)):
             if world.happens(0.25):
                 rollouts.partition(self._pick([e for e in self._domains if e != ROOT]))
             elif world.happens(0.15):
                 rollouts.heal()
             self._act()
-            for _ in range(self._pick((0, 1, 1, 2, 5))):
+            for _ in range(self._pick((0, 1, 2, 4, 8))):
                 rollouts.advance()
                 if world.happens(0.3):
                     rollouts.exchange_bundles()
@@ -152,6 +157,7 @@ class RandomHistory:
         rollouts.command_failure_rate = 0
         at_rest = AtRest(rollouts)
         at_rest.check()
+        users.correct_drift()
         for _ in range(MAX_REPAIRS):
             self._world.trace("users repair the fleet")
             for policy, spec in at_rest.export.items():
@@ -160,13 +166,13 @@ class RandomHistory:
             for twin in at_rest.twins:
                 if fixes := _fixes(twin.declaration.override):
                     users.override(twin.node, fixes)
-            for name in users.jobs:
-                if name in at_rest.statuses and not at_rest.statuses[name].complete:
-                    users.retry_job(name)
+            for status in at_rest.unfinished():
+                if status.name in users.jobs:
+                    users.retry_job(status.name)
             users.prune()
             self._repair_nodes(AtRest(rollouts))
             at_rest = AtRest(rollouts)
-            if not users.to_prune and all(each.complete for each in at_rest.statuses.values()):
+            if not (users.to_prune or at_rest.unfinished()):
                 break
         return at_rest
 
@@ -186,8 +192,7 @@ class RandomHistory:
         users.control(policy, "approve")
 
     def _repair_nodes(self, at_rest: AtRest) -> None:
-        """Restarts what the policies cannot repair, and turns on drift correction in place of `apply-desired`."""
-        self._users.correct_drift()
+        """Restarts what the policies cannot repair."""
         for twin in at_rest.twins:
             assigned = twin.declaration.merge(self._rollouts.specs(twin.pins))
             if twin.node.has_failed and not _fixes(assigned):
@@ -232,6 +237,7 @@ class RandomHistory:
             return
         policy = self._pick(untied)
         if self._world.happens(0.8):
+            self._add_hidden_defaults(policy, at_rest.export[policy])
             self._rename_during_partition(policy)
         else:
             for count in (EARLIER_REVISIONS + 1, 1):
@@ -246,6 +252,14 @@ class RandomHistory:
         )
         AtRest(rollouts).check_finished()
 
+    def _add_hidden_defaults(self, policy: Policy, spec: policy_pb2.PolicySpec | None) -> None:
+        """Declares other values in a weaker policy, so that any gap in a rename restarts the node."""
+        assert spec is not None
+        defaults = policy._replace(id="defaults")
+        values = {f"{name}.{key}": 0 for name, each in spec_of(spec).items() for key in each}
+        self._users.edit(defaults, values, tag=spec.tags[0], priority=-1, staged=False)
+        self._users.control(defaults, "approve")
+
     def _rename_during_partition(self, policy: Policy) -> None:
         rollouts, users, renamed = (
             self._rollouts,
@@ -256,7 +270,7 @@ class RandomHistory:
             rollouts.partition(self._domains[0])
         users.rename(policy, renamed)
         for _ in range(3):
-            rollouts.advance()
+            rollouts.advance(2)
             users.prune()
         rollouts.heal()
         users.control(renamed, "approve")

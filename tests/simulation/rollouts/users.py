@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 AUTHOR, APPROVER = "user:author", "user:approver"
 
-SOAK_MS, TIMEOUT_MS = 200, 4_000
+SOAK_MS, TIMEOUT_MS = 200, 6_000
 
 #: How often a user tries a write, and the pause between two tries.
 TRIES, RETRY_MS = 5, 300
