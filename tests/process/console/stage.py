@@ -302,7 +302,7 @@ def _roll_out(stage: Stage) -> None:
     wait("job", f"{HARBOUR}/recalibrate", "--for", "rollout.state=PAUSED")
     waves = "--wave 'first: 20%' --wave 'half: 50%' --soak-time 1d --node-timeout 2d"
     codecs = "--config app:codec=opus --node-tag voice"
-    stage.run(f"create policy {REGION}/codecs {codecs} {waves} --yes", REGION)
+    stage.run(f"create policy {REGION}/codecs {codecs} {waves} --yes --wait-durable {TOP}", REGION)
 
     def is_at_rest() -> bool:
         request = rollout_pb2.GetRolloutRequest(name=f"domains/{REGION}/policies/codecs")

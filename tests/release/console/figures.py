@@ -246,12 +246,14 @@ class Figures:
         return sum(name in each["name"].lower() for each in components)
 
     def matches(self, q: str) -> int:
-        return sum(
-            q.lower() in each.id
+        names = {
+            each.name
             for domain in self._ask("GetSite").visible_domains
             for method in ("ListDomains", "ListPolicies", "ListRollouts")
             for each in self._rows(method, domain)
-        )
+            if q.lower() in each.id
+        }
+        return len(names)
 
 
 def agrees(text: str, expected: float) -> bool:

@@ -137,6 +137,6 @@ def inventory_report(hostname: str) -> nodelink_pb2.Report:
 def configuring(document: Document, name: str = APP) -> action_pb2.ResolvedConfig:
     """Returns a spec with only the configuration of one component."""
     spec = action_pb2.ResolvedConfig()
-    spec.components[name].document.update(document)
+    spec.components[name].document.update(dict(document.items()))
     spec.components[name].document.SetInParent()
     return spec
