@@ -43,7 +43,7 @@ def test_a_node_is_created_changed_moved_and_deleted_from_the_root(fleet: Fleet)
 
     assert "west" in root.ctl("set placement gw-1 --domain west --reason rewired").out
     fleet.advance(seconds=3)
-    assert {"west", "2.1.0"} <= set(root.ctl("get node gw-1").out.split())
+    assert {"west", "app=2.1.0"} <= set(root.ctl("get node gw-1").out.split())
 
     assert "deleted" in root.ctl("delete node gw-1").out
     fleet.advance(seconds=1)

@@ -61,7 +61,9 @@ def comparison_of(at: Controller, conflict: str) -> Any:
 
 
 def config_of(at: Controller, policy: str) -> Any:
-    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["configuration"]
+    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["components"]["app"][
+        "configuration"
+    ]
 
 
 def merge_error(at: Controller, conflict: str) -> str:
@@ -197,13 +199,13 @@ def test_merging_needs_the_role_of_an_update_and_hides_secrets(
     assert config_of(zone, "zone/sip") == {"port": 5060, "a": 1, "pin": secret}
 
 
-def test_large_desired_states_created_on_both_sides_are_merged_and_rehashed(
+def test_large_desired_states_created_on_both_sides_are_merged(
     fleet: Fleet, zone: Controller
 ) -> None:
     many = " ".join(f"--config app:k{number}=1" for number in range(150))
     conflict = diverge(fleet, zone, "set desired-state n1", many, "--config app:b=1")
 
-    assert "51 more changes" in zone.ctl("describe conflict", conflict).out
+    assert "50 more changes" in zone.ctl("describe conflict", conflict).out
     zone.ctl("set conflict --keep-both", conflict)
     zone.ctl("create node n2")
     zone.ctl(f"set desired-state n2 {many} --config app:b=1")
@@ -244,10 +246,11 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
     fleet: Fleet, zone: Controller, tmp_path: Path
 ) -> None:
     """A merge would replace the nodes' whole configuration with the new key, which neither side asked for."""
-    zone.ctl("set policy zone/sip --config-mode replace")
+    zone.ctl("set policy zone/sip --config-mode replace --version app=1")
     file = tmp_path / "policy.yaml"
     file.write_text(
-        "policy: {name: domains/zone/policies/sip, spec: {components: {app: {configuration: null}}}}"
+        "policy: {name: zone/sip, spec: {configurationMode: CONFIGURATION_MODE_REPLACE,"
+        " components: {app: {targetVersion: '1'}}}}"
     )
     conflict = diverge(
         fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config app:a=1"

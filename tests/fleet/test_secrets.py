@@ -110,12 +110,12 @@ def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(
     assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
     assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
-    root.ctl("set policy zone/base --secret app:password=- --soak-time 1s", stdin=REPLACEMENT)
+    root.ctl("set policy zone/own --secret app:password=- --soak-time 1s", stdin=REPLACEMENT)
     fleet.advance(seconds=10)
     assert config_of(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
-    assert "COMPLETED" in root.ctl("get rollout zone/base").out
+    assert "COMPLETED" in root.ctl("get rollout zone/own").out
 
-    root.ctl("rollout undo zone/base --yes")
+    root.ctl("rollout undo zone/own --yes")
     fleet.advance(seconds=10)
     assert config_of(node)["password"] == PASSWORD
 
@@ -145,7 +145,9 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     carry(root, island)
     assert config_of(node) == {"token": TOKEN}
 
-    stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["configuration"]
+    stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["components"]["app"][
+        "configuration"
+    ]
     island.ctl("create policy island/copy --config", f"app:password={stolen['password']}")
     fleet.advance(seconds=5)
     assert "is for the nodes of domain zone" in island.ctl(events).out
@@ -167,9 +169,9 @@ def test_retiring_a_zone_flags_the_secrets_that_it_could_read(
         return [secret["field"] for secret in secrets if secret.get("keyReplaced")]
 
     warning = root.ctl("federation retire sibling --reason closed --force --yes").err
-    assert "may still read the secret token of domains/global/policies/base" in warning
+    assert "may still read the secret app:token of domains/global/policies/base" in warning
     assert "password" not in warning
-    assert exposed() == ["token"]
+    assert exposed() == ["app:token"]
 
     root.ctl("set policy global/base --secret app:token=- --yes", stdin=REPLACEMENT)
     assert exposed() == []

@@ -78,7 +78,9 @@ async def _open_conflict(stage: Stage) -> Seen[conflict_pb2.Conflict]:
 def _show_conflict(stage: Stage, conflict: conflict_pb2.Conflict) -> None:
     rows = []
     for each in conflict.values:
-        channel = document_of(each.value)["configuration"]["radio"]["channel"]
+        channel = document_of(each.value)["components"][COMPONENT]["configuration"]["radio"][
+            "channel"
+        ]
         rows.append(
             (
                 "winner" if each.winner else "loser",
