@@ -1,4 +1,4 @@
-"""Histories that fail under a rejected design of rollouts (decision 143). Each docstring names that design."""
+"""Histories that fail under a rejected design (decision 143) or a fixed bug, which each docstring names."""
 
 from __future__ import annotations
 
@@ -306,3 +306,18 @@ def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None
     story.settle()
     story.reconnect()
     assert (story.a.domain, restarts(story.a)) == (B, [1, 2])
+
+
+def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
+    """The engine starts a repair without checking that the node still needs one."""
+    story.a.set_online(False)
+    story.c.set_online(False)
+    story.users.edit(SIP, {"sip.version": 2})
+    story.run_until(lambda: story.b.update)
+    story.b.set_online(False)
+    story.settle()
+    story.a.set_online(True)
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    story.b.set_online(True)
+    story.settle()
+    assert story.running() == [CRASHES, 2, 1]

@@ -8,8 +8,8 @@ from typing import Final
 from controller.features.rollouts.nodes import Start
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import write_assignment
-from controller.fleet.assignment.states import UNAVAILABLE
+from controller.fleet.assignment.record import step_of, write_assignment
+from controller.fleet.assignment.states import BROKEN, UNAVAILABLE
 from controller.fleet.assignment.stepping import Started, start_job_step, start_step
 from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
 from controller.fleet.command.messages import subject_of_command
@@ -38,6 +38,9 @@ def start_policy_steps(
         if proposal.full or not _is_eligible(proposal, domain, start):
             continue
         node = assignments.of(f"nodes/{start.node}")
+        last = step_of(node.record, rollout.run.name)
+        if start.kind.is_broken and not (last and last.state in BROKEN):
+            continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
             _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
         started = start_step(

@@ -195,7 +195,8 @@ class RandomHistory:
         """Restarts what the policies cannot repair."""
         for twin in at_rest.twins:
             assigned = twin.declaration.merge(self._rollouts.specs(twin.pins))
-            if twin.node.has_failed and not _fixes(assigned):
+            delivered = {name: assigned[name] for name in twin.drift.node.rendered.components}
+            if twin.node.has_failed and not _fixes(delivered):
                 twin.node.repair()
 
     def _check_inert(self, at_rest: AtRest) -> None:
