@@ -113,3 +113,15 @@ def test_the_help_lists_every_scenario_and_an_example() -> None:
     for scenario in SCENARIOS:
         assert f"  {scenario} " in shown
     assert "souverix-fleetsim --nodes 100 --seed 7" in shown
+
+
+def test_a_node_does_not_upgrade_before_its_wave(fleet: Fleet) -> None:
+    simulate(fleet, "upgrades")
+
+    fleet.root.ctl(
+        "create policy global/app --version app=9.9.9 --wave 'id = sim-01' --soak-time 10m --yes"
+    )
+    fleet.advance(seconds=40)
+
+    upgraded = fleet.root.ctl("get nodes --filter 'version.app = 9.9.9' -o json").json["nodes"]
+    assert [each["id"] for each in upgraded] == ["sim-01"]

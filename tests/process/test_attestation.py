@@ -69,7 +69,10 @@ healthy_s = 0.5
         assert "UPDATED" in updated
         assert f"{ZONE}/artifacts/gateway-2" in updated
         audited = zone("get", "audit", "-o", "json").out
-        assert "the update to version 2.0 has changed configuration, files, as stated by" in audited
+        assert (
+            "the update of gateway to version 2.0 has changed configuration, files, as stated by"
+            in audited
+        )
 
         beside.write_text("mode = open\n")
         failed = zone("create", "attestation", NODE, "--wait", "-o", "json", code=1).json

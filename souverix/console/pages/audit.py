@@ -9,6 +9,7 @@ from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.console.display import label, parse_time, sentence, words
 from souverix.console.forms.action import denial_reason
 from souverix.console.lists import Columns, paged
+from souverix.console.pages.comparison import field_label
 from souverix.console.view import View
 from souverix.v1 import audit_pb2
 
@@ -35,7 +36,9 @@ def field_parts(path: str) -> tuple[str, str]:
     """Returns the path of a value in words, and the key in it that people have chosen, if there is one."""
     found = _USER_DATA.fullmatch(path)
     field, key = found.groups() if found else (path, "")
-    return words(field.replace("target.target_", "target_").replace(".", "_")), key
+    if field.endswith("components"):
+        key = field_label(f"components.{key}").removeprefix("components.")
+    return words(field.replace(".", "_")), key
 
 
 def format_value(path: str, value: str) -> str:
