@@ -121,9 +121,7 @@ class Site:
         settings.write_text(
             f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{directory}' }}\n"
         )
-        self.federation.start_agent(
-            ZONE, node, "--config", str(settings), "--component-type", "gateway", server=server
-        )
+        self.federation.start_agent(ZONE, node, "--config", str(settings), server=server)
 
     def release(self, name: str) -> tuple[Path, bytes]:
         """Returns an archive of the size of a transfer, and the content of its file."""
@@ -241,7 +239,7 @@ def update_nodes(site: Site) -> None:
         *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(path.read_bytes())),
     )
-    ctl("create", "policy", f"{ROOT}/release", "--version", "app=2.0", "--yes")
+    ctl("create", "policy", f"{ROOT}/release", "--version", "gateway=2.0", "--yes")
     with ExitStack() as transfers:
         cuts = [
             transfers.enter_context(site.transfer(link, "reply_bytes", site.transfer_bytes))
