@@ -80,7 +80,7 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
         ctl("set", "node", absent.id, "--tag", "trial")
         rollout = site.roll_out("modem", "--node-tag", "trial", "--version", "modem=3.1")
         site.await_nodes("pending_rollouts = 1", absent)
-        assert backlog(absent) == owed | {"pendingRollouts": "1"}
+        assert backlog(absent) == owed | {"pendingRollouts": "1", "versionUpdates": "2"}
         ctl("delete", "policy", rollout.name)
         assert backlog(absent) == owed
 

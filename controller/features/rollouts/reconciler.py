@@ -99,6 +99,8 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         if applied.authority_changed or any(map(affects_assignments, applied.except_nodes())):
             self._assignments.clear()
             self.queue.add_all(self._followed)
+        elif self._followed and any(map(self._has_completed, applied.of(aspects.ROLLOUT_RUN))):
+            self.queue.add_all(self._followed)
         if applied.authority_changed:
             self.queue.add(_ALL_NODES)
         for domain, subject, _ in applied.of(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
@@ -109,6 +111,11 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         if self._followed:
             nodes = (f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.of(*_EVIDENCE))
             self.queue.add_all(filter(self._followed.__contains__, nodes))
+
+    def _has_completed(self, key: Key) -> bool:
+        """Returns whether a run record shows a completed rollout, whose updated nodes need no more following."""
+        record = key.read(self.state)
+        return record is not None and bool(record.has_completed)
 
     def _note_rows(self, rows: Rows, change: Change) -> None:
         self.queue.add_all(self._engine.note_rows(rows, change))
