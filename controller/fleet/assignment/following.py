@@ -229,7 +229,7 @@ class _Follower:
             return None
         if not report.has(step.components):
             expected = self._node.expected(self._node.rendered, _names(step))
-            if _specs_of(expected) == _specs_of(step.components):
+            if specs_of(expected) == specs_of(step.components):
                 return Observation.TARGET_LOST
             # Another source has changed the spec since, so a new failure is not this step's.
             if evidence.has_failed(step, report):
@@ -255,7 +255,7 @@ class _Follower:
         """
         node = self._node
         expected = node.expected(node.rendered, _names(step))
-        if _specs_of(expected) == _specs_of(step.components) or node.obstacle:
+        if specs_of(expected) == specs_of(step.components) or node.obstacle:
             return True
         if step.state == State.STUCK.value or not (expected and self._has_effect(step)):
             return False
@@ -314,5 +314,6 @@ def _names(step: Step) -> list[str]:
     return [each.name for each in step.components]
 
 
-def _specs_of(components: Iterable[StepComponent]) -> list[tuple[str, ...]]:
+def specs_of(components: Iterable[StepComponent]) -> list[tuple[str, ...]]:
+    """Returns what components are expected to run, without their earlier health, for comparison."""
     return [(each.name, each.version, each.config_hash, each.updater) for each in components]

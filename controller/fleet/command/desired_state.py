@@ -12,9 +12,10 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.following import limits_for
+from controller.fleet.assignment.following import limits_for, specs_of
 from controller.fleet.assignment.record import Step, open_steps
 from controller.fleet.assignment.report import report_of
+from controller.fleet.assignment.states import State
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -85,7 +86,9 @@ class DesiredStates:
         assigned = self._node(domain, node)
         if assigned.obstacle:
             return action_pb2.ResolvedConfig()
-        return self._resolve(assigned, assigned.effective.desired.components)
+        # A failed step keeps its pin. Its terms prevent the agent from repeating the update for a command.
+        steps = open_steps(assigned.record) or _failed_steps(assigned)
+        return self._resolve(assigned, assigned.effective.desired.components, steps)
 
     def action_for(
         self, domain: str, node: str, action: command_pb2.Action
@@ -125,7 +128,7 @@ class DesiredStates:
             if exemption is None or exemption.reasons:
                 return self._waiting(assigned, names, now_ms, until_ms)
             names = {each.name for each in steps[-1].components}
-        apply = self._resolve(assigned, names)
+        apply = self._resolve(assigned, names, steps)
         # A release has both a digest and a refusal only if it has no content for the node's platform.
         is_unfit = any(e.release.digest and e.release.refusal for e in apply.components.values())
         if is_unfit and not platform_of(self._facts, domain, assigned.subject).architecture:
@@ -264,8 +267,10 @@ class DesiredStates:
         is_known = upcoming or platform_of(self._facts, domain, node.subject).architecture
         return waiting._replace(upcoming=upcoming, awaits_report=not is_known)
 
-    def _resolve(self, node: AssignedNode, names: Collection[str]) -> action_pb2.ResolvedConfig:
-        """Returns the named components of a node's spec, with their releases and the terms of its step."""
+    def _resolve(
+        self, node: AssignedNode, names: Collection[str], steps: list[Step]
+    ) -> action_pb2.ResolvedConfig:
+        """Returns the named components of a node's spec, with their releases and the terms of the last step."""
         apply = action_pb2.ResolvedConfig()
         for name, spec in node.rendered.components.items():
             if name in names:
@@ -275,7 +280,7 @@ class DesiredStates:
                     part.document.SetInParent()
                     part.document.MergeFrom(spec.configuration)
         self._add_releases(apply, node.domain, node.subject)
-        for step in open_steps(node.record)[-1:]:
+        for step in steps[-1:]:
             if group := [each.name for each in step.components if each.name in apply.components]:
                 apply.terms.attempt = step.id
                 apply.terms.soak_time.FromMilliseconds(limits_for(step, node.assignments).soak_ms)
@@ -313,6 +318,18 @@ class DesiredStates:
         if not version:
             return None
         return resolved_release(self._supply_policy, domain, subject, name, version)
+
+
+def _failed_steps(node: AssignedNode) -> list[Step]:
+    """Returns the failed steps whose spec is still assigned to a node."""
+
+    def is_assigned(step: Step) -> bool:
+        expected = node.expected(node.rendered, [each.name for each in step.components])
+        return bool(expected) and specs_of(expected) == specs_of(step.components)
+
+    return [
+        each for each in node.record.steps if each.state == State.FAILED.value and is_assigned(each)
+    ]
 
 
 def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:
