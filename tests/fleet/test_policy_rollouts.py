@@ -201,9 +201,12 @@ def test_a_rename_waits_for_a_disconnected_zone_and_restarts_nothing(
     assert write_times(nodes) == before
 
 
-def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(fleet: Fleet) -> None:
+@pytest.mark.parametrize("spec", [{}, {"components": None, "constraints": {"minBatteryPct": 30}}])
+def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(
+    fleet: Fleet, spec: dict[str, Any]
+) -> None:
     repository = Repository(fleet)
-    repository.commit({"expires": 600}, strategy=None)
+    repository.commit({"expires": 600}, strategy=None, **spec)
     repository.apply()
     repository.ctl("create policy global/taken --config app:expires=1")
     repository.ctl("label policy global/taken souverix/owner=others")

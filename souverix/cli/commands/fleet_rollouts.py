@@ -47,6 +47,8 @@ def blockers_of(session: Session, change: Change, pending: Collection[Change]) -
         for each in pending
         if each.name.startswith(f"domains/{domain}/policies/")
     }
+    if not components:  # Its constraints must not disappear because the replacement was rejected.
+        return sorted(name for name, policy in edits.items() if policy is not None)
     stored = {each.name: each for each in list_declared(session, POLICIES, domain=domain)}
     others = (
         (
