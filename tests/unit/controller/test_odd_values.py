@@ -46,7 +46,7 @@ class Odd(NamedTuple):
 ODD = {
     "late": Odd(10**12, 2**62, math.nan, 999),
     "early": Odd(-(10**12), -(2**62), -math.inf, -1),
-    "deep": Odd(1, 1, 1.0, 3, levels=33),
+    "deep": Odd(1, 1, 1.0, 3, levels=32),
     # These are valid, but at the edge.
     "last": Odd(MAX_SECONDS, MAX_DURATION_SECONDS, 1e308, 255),
     "first": Odd(MIN_SECONDS, -MAX_DURATION_SECONDS, -1e308, 2),

@@ -22,6 +22,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.events import aspects
+from federation.events.identifiers import Aspect
 from federation.state.state import Applied
 from souverix.formatting import counted
 
@@ -42,7 +43,7 @@ _SEVERITIES: Final = {
 }
 
 #: Aspects that decide what is offered.
-_OF_OFFERS: Final[tuple[aspects.Aspect[Any], ...]] = (
+_OF_OFFERS: Final[tuple[Aspect[Any], ...]] = (
     aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.SUPPLY_POLICY, aspects.EXISTENCE,
     aspects.AUTHORITY, aspects.DESIRED_STATE, aspects.NODE_SPEC, *REVISION_ASPECTS,
 )  # fmt: skip

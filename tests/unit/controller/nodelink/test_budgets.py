@@ -125,13 +125,13 @@ async def test_invalid_values_do_not_reach_the_log(
 ) -> None:
     state = node_pb2.ActualState(components=running_app("1"))
     state.report_time.seconds = 10**12
-    state.components["app"].configuration.update({"level": math.nan, "port": 1})
+    app_state(state).configuration.update({"level": math.nan, "port": 1})
     await send(served, [Report(sequence=1, actual_state=state)])
     write = served.replica.state.winner(Key(ROOT, "nodes/n1", ACTUAL_STATE))
     assert write is not None
     stored = write.event().actual_state
     assert (app_state(stored).version, stored.HasField("report_time")) == ("1", False)
-    assert dict(stored.components["app"].configuration.items()) == {"level": None, "port": 1}
+    assert dict(app_state(stored).configuration.items()) == {"level": None, "port": 1}
     assert counts(served).repaired == 1
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from controller.features.backup.drill import rehearse
 from controller.features.backup.making import BackupMaker, BackupSources
 from souverix.formats.backup.reader import BackupReader
-from tests.components import app
 from tests.unit.controller.features.backup.backup_sources import OWN, sources
 from tests.unit.controller.written_config import ROOT
 
@@ -21,7 +20,7 @@ async def test_a_trial_writes_no_private_key(sources: BackupSources, tmp_path: P
     text = ROOT.replace("global-control", "a-control").replace('"global"', '"a"')
     configuration.write_text(text)
     place.mkdir()
-    maker = BackupMaker(replace(sources, components=app(configuration=configuration)))
+    maker = BackupMaker(replace(sources, configuration=configuration))
     await maker.begin()
     file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
     written: set[str] = set()
