@@ -36,7 +36,7 @@ def test_a_node_behind_an_air_gap_is_updated_by_bundle(tmp_path: Path) -> None:
             *("--component", "gateway", "--component-version", "7.1"),
             *("--payload", pack(tmp_path / "gateway.tar", {"program": program})),
         )
-        root("create", "policy", "global/release", "--version", "app=7.1", "--yes")
+        root("create", "policy", "global/release", "--version", "gateway=7.1", "--yes")
         root("set", "domain", "global", "--drift-correction", "correct", "--yes")
 
         carry(root, island, "island-control")

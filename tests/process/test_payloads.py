@@ -218,7 +218,7 @@ def test_an_update_waits_for_the_window_of_its_link_and_says_so(tree: Tree, tmp_
         *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", digest),
     )
-    ctl("create", "policy", f"{ROOT}/release", "--version", "app=2.0", "--yes")
+    ctl("create", "policy", f"{ROOT}/release", "--version", "gateway=2.0", "--yes")
     ctl("set", "domain", ROOT, "--drift-correction", "correct", "--yes")
     in_two_hours = datetime.now(UTC) + timedelta(hours=2)
     window = f"{in_two_hours:%H:%M}-{in_two_hours + timedelta(hours=1):%H:%M}"

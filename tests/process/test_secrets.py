@@ -36,7 +36,7 @@ start_timeout_s = 2
 
     def secret(key: str, text: str) -> str:
         (tmp_path / "secret").write_text(text)
-        return f"--secret=app:{key}={tmp_path / 'secret'}"
+        return f"--secret=gateway:{key}={tmp_path / 'secret'}"
 
     with LocalFederation(searched, PLANS) as federation:
         federation.configure(ROOT, 'backup.encrypt_to = ""')
@@ -46,7 +46,7 @@ start_timeout_s = 2
         ctl("wait", "node", "gw", "--for", "phase=ACTIVE")
         eventually(
             lambda: ctl(
-                "set", "desired-state", "gw", secret("own", OWN), f"--config=app:note={PUBLIC}"
+                "set", "desired-state", "gw", secret("own", OWN), f"--config=gateway:note={PUBLIC}"
             )
         )
         for verb, password in (("create", OLD), ("set", CURRENT)):
