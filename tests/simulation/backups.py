@@ -173,7 +173,7 @@ class Backups:
             if replica.alive:
                 replica.crash()
         controller.log.restore(backup.log)
-        controller.incarnation = backup.incarnation
+        controller.incarnation, controller.oldest_signer = backup.incarnation, 0
         self._fleet.history.figures.restores += 1
         again = controller.name in self._restores
         self._restores[controller.name] += 1

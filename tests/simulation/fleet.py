@@ -81,6 +81,8 @@ class Controller:
         self.parent_domain = f"d{parent}" if parent is not None else ""
         #: Its signing keys, the newest last. The log says which one is valid.
         self.signers = [signer_of(self.name)]
+        #: The index of the oldest key that it still has. The key that a revocation grants replaces the earlier ones.
+        self.oldest_signer = 0
         #: The committed key rotations by old key ID. Like the keys, they survive a restore.
         self.rotations: dict[str, facts_pb2.KeySuccession] = {}
         self.log = SimulatedLog(self.name)
@@ -137,11 +139,12 @@ class Controller:
 
     def signer_for(self, state: State) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        for signer in reversed(self.signers):
+        signers = self.signers[self.oldest_signer :]
+        for signer in reversed(signers):
             known = state.keys.knows(self.name, signer.key_id)
             if known and not blocked_reason(state, self.origin(state), self.domain, signer.key_id):
                 return signer
-        return self.signers[0]
+        return signers[0]
 
     def origin(self, state: State) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
