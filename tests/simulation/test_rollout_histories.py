@@ -321,3 +321,12 @@ def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> 
     story.b.set_online(True)
     story.settle()
     assert story.running() == [CRASHES, 2, 1]
+
+
+def test_a_rollout_that_exceeds_its_reduced_budget_says_why_it_waits(story: Story) -> None:
+    """Zones ask for no slots while the budget is exceeded, so the root sees no shortage."""
+    story.users.strategies[TRIAL.name] = strategy(budget=2, max_failures=3)
+    story.roll_out(TRIAL, {"sip.version": CRASHES})
+    story.users.strategies[TRIAL.name].max_unavailable = 1
+    story.roll_out(TRIAL, {}, staged=True)
+    assert "nodes that are down hold all slots" in AtRest(story).statuses[TRIAL.name].reason

@@ -115,7 +115,9 @@ def set_state(run: RolloutRun, rollout: Rollout, obstacle: str) -> None:
 
 def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
     """Returns why nodes are waiting for slots that will not become free on their own, or an empty string."""
-    if not run.lacking or total(run.waves, *IN_PROGRESS):
+    # While more slots are in use than the budget covers, descendants do not ask for any.
+    needs_slots = run.lacking or (run.uncovered and total(run.waves, "ready"))
+    if not needs_slots or total(run.waves, *IN_PROGRESS):
         return ""
     if run.withholding_domains:
         return (
