@@ -82,6 +82,13 @@ class AtRest:
             if not (e.complete or (e.name in jobs and e.state == aborted))
         ]
 
+    def deliverable(self, twin: Twin) -> list[str]:
+        """Returns the components that the export declares for a node, and that the guard lets through."""
+        desired = twin.declaration.merge(self.export)
+        return [
+            name for name, wanted in desired.items() if not self._is_guarded(twin, name, wanted)
+        ]
+
     def check_up_to_date(self) -> None:
         """I19: only `noWayBack` keeps a node out of date."""
         for twin, component, wanted in self._out_of_date():
@@ -177,18 +184,23 @@ class AtRest:
         )
 
     def _check_counts(self, policy: Policy, status: rollout_pb2.Rollout) -> None:
-        """I25: each node that the target selects is counted once. So may be nodes of other revisions, but no others."""
+        """I25: a rollout counts all nodes that its target selects, and no more nodes than its subtree has."""
         edits = self._rollouts.edits[policy]
         target = edits.get(status.target_revision)
-        # The counts of a domain that has finished no longer change.
-        if (
-            target is None
-            or self._rollouts.may_have_lost_writes
-            or any(e.node.reassigned_ms >= target.time_ms or e.node.was_moved for e in self.twins)
-        ):
+        if target is None or self._rollouts.may_have_lost_writes:
             return
-        least = sum(twin.declaration.is_selected(policy, target.spec) for twin in self.twins)
-        most = sum(policy.owner in twin.declaration.path for twin in self.twins)
+        # A domain that has finished does not count again when nodes join or leave.
+        settled = [
+            each
+            for each in self.twins
+            if each.node.reassigned_ms < target.time_ms and not each.node.was_moved
+        ]
+        least = sum(each.declaration.is_selected(policy, target.spec) for each in settled)
+        domains = len(self._rollouts.fleet.controllers)
+        most = sum(
+            domains if each.node.was_moved else policy.owner in each.declaration.path
+            for each in self.twins
+        )
         require(
             status.awaits_approval or least <= total(status.waves, *NODE_STATES) <= most,
             "I25",

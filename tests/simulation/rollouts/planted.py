@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from controller.features.rollouts.counts import FAILED
 from controller.fleet.assignment.rules import id_of
 
 Function = Callable[..., Any]
@@ -61,7 +62,7 @@ def complete_without_offline_nodes(original: Any) -> Any:
 
 
 def lose_failed_nodes(original: Any) -> Any:
-    return {step: "" if counted == "failed" else counted for step, counted in original.items()}
+    return {step: "" if counted in FAILED else counted for step, counted in original.items()}
 
 
 def leave_steps_behind(original: Function) -> Function:

@@ -195,8 +195,8 @@ class RandomHistory:
         """Restarts what the policies cannot repair."""
         for twin in at_rest.twins:
             assigned = twin.declaration.merge(self._rollouts.specs(twin.pins))
-            delivered = {name: assigned[name] for name in twin.drift.node.rendered.components}
-            if twin.node.has_failed and not _fixes(delivered):
+            fixable = {name: assigned.get(name, {}) for name in at_rest.deliverable(twin)}
+            if twin.node.has_failed and not _fixes(fixable):
                 twin.node.repair()
 
     def _check_inert(self, at_rest: AtRest) -> None:
