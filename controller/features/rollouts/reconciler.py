@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -18,12 +20,11 @@ from controller.features.rollouts.engine import Decision, Engine, affects_assign
 from controller.features.rollouts.rollout import record_of
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.following import Followed, follow, needs_following
-from controller.fleet.assignment.record import outline_of, write_assignment
+from controller.fleet.assignment.following import follow, needs_following
+from controller.fleet.assignment.record import Assignment, outline_of, write_assignment
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import LATE_INTERVALS
-from controller.fleet.facts import Facts
 from controller.fleet.rollout.runs import Run
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
@@ -36,6 +37,7 @@ from federation.events import aspects
 from federation.events.identifiers import Key, Origin
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED
 from souverix.v1 import audit_pb2, rollout_pb2
 
 #: How often a domain with an unfinished rollout checks which children are reachable. No commit announces that.
@@ -58,6 +60,17 @@ _EVIDENCE: Final = (
     aspects.DESIRED_STATE,
 )
 
+#: A node is followed again inside the commit only if one of these has changed while its write was waiting.
+_STEP_INPUTS: Final = (
+    aspects.NODE_ASSIGNMENT,
+    aspects.ACTUAL_STATE,
+    aspects.LINK_STATE,
+    aspects.DESIRED_STATE,
+    aspects.NODE_SPEC,
+    aspects.PLACEMENT,
+    aspects.EXISTENCE,
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ChildLinks:
@@ -76,8 +89,8 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         super().__init__(replica)
         self._engine = Engine(self.state, self.me, replica.nodes)
         self._unreachable: dict[str, list[str]] = {}
-        #: The nodes whose assignment a report can change.
-        self._followed: set[str] = set()
+        #: The nodes whose assignment a report can change, each with its domain and its outline.
+        self._followed: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
 
     async def run(self, journal: Journal) -> None:
@@ -98,9 +111,9 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         self.queue.add_all(self._engine.note(applied))
         if applied.authority_changed or any(map(affects_assignments, applied.except_nodes())):
             self._assignments.clear()
-            self.queue.add_all(self._followed)
+            self._review_followed()
         elif self._followed and any(map(self._has_completed, applied.of(aspects.ROLLOUT_RUN))):
-            self.queue.add_all(self._followed)
+            self._review_followed()
         if applied.authority_changed:
             self.queue.add(_ALL_NODES)
         for domain, subject, _ in applied.of(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
@@ -199,45 +212,55 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
                 yield None
         yield from outdated
 
+    def _review_followed(self) -> None:
+        """After a policy or job has changed, queues the nodes with open work, and forgets those that are now inert."""
+        groups = defaultdict(list)
+        for subject, group in self._followed.items():
+            groups[group].append(subject)
+        for (domain, outline), subjects in groups.items():
+            record = Assignment.FromString(outline)
+            if record.pending_components or any(
+                step.state != STEP_STATE_SUCCEEDED for step in record.steps
+            ):
+                self.queue.add_all(subjects)
+            elif not needs_following(outline, self._assignments_in(domain)):
+                for subject in subjects:
+                    del self._followed[subject]
+
     def _reconcile_node(self, subject: str) -> Outcome:
-        self._followed.discard(subject)
-        if (domain := self._own_domain_of(self.state, subject)) is None:
+        self._followed.pop(subject, None)
+        node_at = find_node(self.state, subject)
+        if node_at is None or not self.decides(domain := node_at.home.domain):
             return None
-        assignments = self._assignments_in(domain)
-        followed = self._follow(assignments, subject)
-        if (
-            followed.deadline_ms
-            or followed.is_changed
-            or needs_following(outline_of(followed.record), assignments)
-        ):
-            self._followed.add(subject)
-        return (
-            partial(self._write_assignment, subject=subject)
-            if followed.is_changed
-            else _wait_s(followed.deadline_ms)
+        assignments, was_just_heard = (
+            self._assignments_in(domain),
+            partial(self._was_just_heard, subject),
         )
-
-    def _write_assignment(self, proposal: Proposal, subject: str) -> None:
-        if (domain := self._own_domain_of(proposal, subject)) is not None:
-            followed = self._follow(Assignments(proposal, domain), subject)
-            if followed.is_changed:
-                write_assignment(proposal, domain, subject, followed.record, self.principal)
-
-    def _follow(self, assignments: Assignments, subject: str) -> Followed:
-        was_just_heard = partial(self._was_just_heard, subject)
-        return follow(
-            assignments.facts,
-            assignments.domain,
-            subject,
-            wall_clock_ms(),
-            was_just_heard,
-            assignments,
+        record, is_changed, deadline_ms = follow(
+            self.state, domain, subject, wall_clock_ms(), was_just_heard, assignments
         )
+        outline = outline_of(record)
+        if deadline_ms or is_changed or needs_following(outline, assignments):
+            self._followed[subject] = domain, outline
+        if not is_changed:
+            return _wait_s(deadline_ms)
+        keys = [Key(domain, subject, aspect) for aspect in _STEP_INPUTS]
+        inputs = list(map(self.state.siblings, keys))
 
-    def _own_domain_of(self, facts: Facts, subject: str) -> str | None:
-        """Returns a node's domain, or None if this controller is not its master-of-record."""
-        node_at = find_node(facts, subject)
-        return node_at.home.domain if node_at and self.decides(node_at.home.domain) else None
+        def write(proposal: Proposal) -> None:
+            if not self.decides(domain):
+                return
+            if (
+                self._assignments.get(domain) is assignments
+                and list(map(proposal.siblings, keys)) == inputs
+            ):
+                write_assignment(proposal, domain, subject, deepcopy(record), self.principal)
+            elif (current := find_node(proposal, subject)) and current.home.domain == domain:
+                again = follow(proposal, domain, subject, wall_clock_ms(), was_just_heard)
+                if again.is_changed:
+                    write_assignment(proposal, domain, subject, again.record, self.principal)
+
+        return write
 
     def _assignments_in(self, domain: str) -> Assignments:
         if domain not in self._assignments:
