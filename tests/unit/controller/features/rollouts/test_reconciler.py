@@ -13,6 +13,7 @@ import pytest
 
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.fleet.assignment.record import assignment_of
 from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
@@ -255,6 +256,20 @@ async def test_a_node_takes_the_steps_of_two_policies_one_after_the_other(
     assert (await explained(controller, other)).nodes[0].reason == f"{NAME} is updating the node"
     await submit(controller, partial(report, node="n1", version="2.0"))
     await until(lambda: [each.source for each in steps(controller, "n1")] == [NAME, other])
+
+
+async def test_steps_without_a_slot_come_first(controller: Controller) -> None:
+    for policy, version in (("a", "2.0"), ("z", "1.0")):
+        spec = policy_pb2.PolicySpec(
+            components=app(version), priority=int(policy == "a"), strategy={}
+        )
+        await controller.stub.CreatePolicy(
+            policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy, spec=spec)
+        )
+        await until_shown(controller, COMPLETED, f"domains/{ROOT}/policies/{policy}")
+    await add_nodes(controller, "n1")
+    await until(lambda: step_state(controller, "n1") is State.UPDATING)
+    assert len(assignment_of(controller.replica.state, ROOT, "nodes/n1").pins) == 2
 
 
 # Failures, pauses and aborts.
