@@ -29,7 +29,9 @@ from souverix.v1 import (
     job_pb2,
     node_pb2,
     observation_pb2,
+    policy_pb2,
 )
+from tests.components import app
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
@@ -115,6 +117,12 @@ async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
     await keep(pair, kind)
     inventory = observation_pb2.Inventory(firmware_version="1.2")
     await zone.write(Key("zone", "nodes/n1", INVENTORY), inventory)
+    preview = policy_pb2.PreviewPolicyRequest(
+        name=f"domains/{owner}/policies/p",
+        spec={"components": app("2.0"), "strategy": {"condition": text}},
+    )
+    warnings = (await place.stub.PreviewPolicy(preview)).warnings
+    assert any("matches no node in zone" in each for each in warnings) == (not count)
     spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
     await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
     key = Run("zone", owner, "jobs/r").key_in("zone")
