@@ -110,6 +110,7 @@ def test_a_bad_version_that_a_deleted_trial_uncovers_stops_at_the_canary(story: 
     story.users.delete(TRIAL)
     story.roll_out(SIP, {"sip.version": CRASHES})
     assert story.running() == [CRASHES, 1, 1]
+    assert any(each.stable is not each.latest for each in map(story.history, (SIP, TRIAL)))
 
 
 def test_a_hidden_revision_waits_for_its_wave(story: Story) -> None:
@@ -151,6 +152,7 @@ def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: Sto
     story.roll_out(SIP, {"sip.version": CRASHES})
     assert sorted(story.running()[1:], key=str) == [1, CRASHES]
     story.a.set_online(True)
+    story.settle()
     story.roll_out(SIP, {"sip.version": 2})
     assert story.running() == [2, 2, 2]
 
@@ -290,16 +292,17 @@ def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: Story
 
 def test_a_new_tag_does_not_bring_a_paused_revision(story: Story) -> None:
     """A retagged node keeps its pins."""
-    story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 2})
+    story.roll_out(DEFAULTS, {"sip.version": 3})
     story.users.retag(story.b, "trial")
     story.roll_out(SIP, {"sip.version": CRASHES}, tag="trial")
     story.users.retag(story.a, "trial")
     story.settle()
-    assert story.running() == [1, CRASHES, 1]
+    assert (restarts(story.a), restarts(story.b)) == ([1, 3, 1], [1, CRASHES])
 
 
 def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
     """A move does not wait for the destination."""
+    story.roll_out(DEFAULTS, {"sip.version": 1}, staged=False)
     story.partition(B)
     story.roll_out(SIP, {"sip.version": 2})
     story.users.move(story.a, B)

@@ -33,10 +33,10 @@ def reassigning(
         return
     assignments = Assignments(proposal, domain)
     old, is_new = assignments.of(subject), not exists(proposal, domain, subject)
-    selection = {policy: _selection(old, policy) for policy in assignments.staged}
+    selection = {policy: _selection(old, policy, old) for policy in assignments.staged}
     yield
     node = assignments.of(subject)
-    changed = [p for p in assignments.staged if is_new or _selection(node, p) != selection[p]]
+    changed = [p for p in assignments.staged if is_new or _selection(node, p, old) != selection[p]]
     left = set() if is_new else _declared_components(old, changed)
     pin_stable(node, changed)
     _add_pending(node, left | _declared_components(node, changed))
@@ -114,10 +114,14 @@ def _is_unapproved(node: AssignedNode, policy: str) -> bool:
     return revision is not None and not revision.is_approved
 
 
-def _selection(node: AssignedNode, policy: str) -> tuple[bool, bool]:
-    """Returns whether the pinned and the stable revision select the node."""
-    stable = id_of(node.assignments.histories[policy].stable)
-    return node.is_selected_by(policy, node.pinned(policy)), node.is_selected_by(policy, stable)
+def _selection(node: AssignedNode, policy: str, old: AssignedNode) -> list[bool]:
+    """Returns whether a node is selected by the stable revision, and by each revision that it held as `old`.
+
+    A node holds a target that does not select it without a pin.
+    """
+    history = node.assignments.histories[policy]
+    held = [each for each in (old.pinned(policy), id_of(history.target)) if old.holds(policy, each)]
+    return [node.is_selected_by(policy, each) for each in (*held, id_of(history.stable))]
 
 
 def _declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str]:
