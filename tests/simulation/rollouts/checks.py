@@ -169,11 +169,12 @@ class Checks:
         """I34: a new node is assigned exactly the stable revisions that its controller knows."""
         rollouts = self._rollouts
         declaration = rollouts.declaration(proposal, domain, node)
-        known = (each for each in rollouts.edits if each.owner in declaration.path)
+        assignments = Assignments(proposal, domain)
+        known = (each for each in rollouts.edits if each.name in assignments.histories)
         stable = {
             p: revision.id for p in known if (revision := history_of(proposal, *p, domain).stable)
         }
-        pins = rollouts.pins(Assignments(proposal, domain).of(node.subject))
+        pins = rollouts.pins(assignments.of(node.subject))
         assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))
         require(
             assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}"

@@ -175,7 +175,9 @@ class Node:
         """Returns whether a step's components are healthy and as delivered, whichever update brought them there."""
         parts = self._delivered.components
         components = [
-            (self.components[e.name], parts[e.name]) for e in step.components if e.name in parts
+            (self.components[e.name], parts[e.name])
+            for e in step.components
+            if e.name in parts and not self._is_irreversible(e.name, parts[e.name])
         ]
         return bool(components) and all(
             c.target(part) == c.values and not c.is_down for c, part in components

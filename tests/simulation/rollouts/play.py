@@ -101,6 +101,8 @@ class RandomHistory:
         """Continues the history after the faults have ended."""
         self._reconnect_lost_nodes()
         AtRest(self._rollouts).check()
+        if self._users.jobs:
+            self._move_during_job()
         self._work_during_partitions()
         AtRest(self._rollouts).check()
         for node in self._rollouts.nodes.values():
@@ -131,6 +133,15 @@ class RandomHistory:
         ):
             if node.domain != declaration.path[-1]:
                 self._rollouts.redirect(node, declaration.path[-1])
+
+    def _move_during_job(self) -> None:
+        """Moves nodes that have run a job, while an offline node keeps the job from completing."""
+        offline, *others = self._rollouts.nodes.values()
+        offline.set_online(False)
+        self._users.create_job(ROOT, strategy(budget=len(others)))
+        self._rollouts.settle()
+        for node in others:
+            self._users.move(node, self._pick(self._domains))
 
     def _work_during_partitions(self) -> None:
         world, rollouts = self._world, self._rollouts

@@ -13,7 +13,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
 from federation.events.aspects import DELIVERY, LINK_STATE, NODE_ASSIGNMENT
 from souverix.internal.v1.facts_pb2 import RolloutRun
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, connectivity_pb2
 from souverix.v1.connectivity_pb2 import LinkState
 from tests.federation_fixture import ROOT
 from tests.unit.controller.fleet.assignment.assigned_node import (
@@ -216,4 +216,14 @@ def test_hiding_only_the_value_that_broke_a_node_does_not_make_it_a_successful_c
     site.report({"sip": spec("2.0", port=0)}, DOWN)
     site.override(sip=spec(port=1))
     site.report({"sip": spec("2.0", port=1)})
+    assert site.state() is State.INCONCLUSIVE
+
+
+def test_an_overridden_step_ends_although_a_wrong_clock_has_dated_the_link() -> None:
+    site = updating()
+    link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
+    link.since.FromMilliseconds(site.root.now_ms + DAY_MS)
+    site.write(LINK_STATE, link)
+    site.override(sip=spec("1.0"))
+    site.follow(SOAK_MS)
     assert site.state() is State.INCONCLUSIVE
