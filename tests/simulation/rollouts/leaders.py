@@ -262,6 +262,7 @@ class Leader:
             if state.siblings(key):
                 continue
             result = command_pb2.DELIVERY_STATE_EXPIRED
+            remaining_ms = command.expire_time.ToMilliseconds() - self._now_ms()
             if is_connected:
                 succeeded = node.run_command(command.command_id)
                 result = (
@@ -269,7 +270,8 @@ class Leader:
                     if succeeded
                     else command_pb2.DELIVERY_STATE_FAILED
                 )
-            elif node.domain == domain and self._now_ms() < command.expire_time.ToMilliseconds():
+            elif node.domain == domain and 0 < remaining_ms < HORIZON_MS:
+                self._rollouts.after(remaining_ms, self.queue, [node])
                 continue
             self._record(
                 node,
