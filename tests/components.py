@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from souverix.v1.node_pb2 import ActualState, ComponentSpec, ComponentState, DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.fleet.supply.config_files import FILES_FIELD
-from controller.fleet.twin.compliance import is_policy, sources_of
-from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_waivers import (
+from controller.fleet.drift_waivers import (
     CONFIGURATION_FIELD,
     POLICY_FIELD,
     UPDATER_FIELD,
     VERSION_FIELD,
 )
+from controller.fleet.supply.config_files import FILES_FIELD
+from controller.fleet.twin.compliance import is_policy, sources_of
+from controller.fleet.twin.drift import NodeDrift
 from souverix.v1 import node_pb2
 
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.boot_rules import KERNEL, ReleasedPrograms
 from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, Challenges
 from controller.fleet.attestation.counters import LastCounters
@@ -23,7 +24,6 @@ from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import Submission, decide, open_demand_ms
 from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.attestation.states import Evidence, Integrity
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy

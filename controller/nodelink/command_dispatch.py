@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.command.deliverer import (
     AcknowledgeAnswer,
     Deliverer,
@@ -23,7 +24,6 @@ from controller.fleet.command.deliverer import (
     SendCommand,
 )
 from controller.fleet.command.delivery import Delivery, Semantics, Target
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.inputs import (
     Answered,
     CancelSeen,
@@ -43,10 +43,10 @@ from controller.fleet.command.messages import (
     subject_of_command,
 )
 from controller.fleet.command.targets import delivered_domains
+from controller.fleet.desired.change_rules import check_levels, freezes_above
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
 from controller.fleet.supply.config_files import add_labels
-from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links

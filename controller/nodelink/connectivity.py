@@ -22,7 +22,7 @@ from controller.fleet.connectivity.due import connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect
 from controller.fleet.facts import exists, home_of, timestamp
-from controller.fleet.twin.node_flags import HAS_LINK, may_be
+from controller.fleet.node_flags import HAS_LINK, may_be
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links

@@ -1,7 +1,7 @@
 """Sends nodes their assigned state without a command, for drift correction and for staged policies.
 
 A node gets its state when its link is unlocked, and whenever the state changes.
-`controller/fleet/command/desired_state.py` builds the content. Successions of pinned keys are sent at the same times.
+`controller/fleet/assignment/desired_state.py` builds the content. Key successions are sent along with it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import successions_along

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, with_planned
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import baseline_of
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import Facts, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.desired.effective import PolicyAt, effective_state_of_all
 from controller.fleet.facts import set_span, set_time
 from controller.fleet.twin.component_views import (
     value_for,
 )
-from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import live_subtree
-from controller.fleet.twin.effective import PolicyAt, effective_state_of_all
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns

@@ -14,6 +14,11 @@ from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.drift_onset import onset_of
+from controller.fleet.drift_waivers import (
+    COMPONENTS_FIELD,
+    MEASURED_FIELD,
+    POLICY_FIELD,
+)
 from controller.fleet.facts import Bodies
 from controller.fleet.revisions.history import PolicyHistory, histories_along
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -25,11 +30,6 @@ from controller.fleet.twin.component_views import (
     ByComponent,
 )
 from controller.fleet.twin.drift import NodeDrift
-from controller.fleet.twin.drift_waivers import (
-    COMPONENTS_FIELD,
-    MEASURED_FIELD,
-    POLICY_FIELD,
-)
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
     ACTUAL_STATE,

@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
+from controller.fleet.desired.effective import PolicyAt
 from controller.fleet.facts import exists, home_of
 from controller.fleet.twin.domain import nodes_in
-from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import CachedPredicate, Interner
 from controller.readmodel.live_columns import LiveColumns

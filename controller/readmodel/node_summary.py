@@ -23,6 +23,7 @@ import numpy as np
 
 from controller.fleet.assignment.record import assignment_of, outline_of
 from controller.fleet.attestation.record import state_in
+from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.drift_onset import step_times_ms
 from controller.fleet.facts import (
     Bodies,
@@ -38,7 +39,6 @@ from controller.fleet.facts import (
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, shown_lifecycle
 from controller.fleet.supply.installed import Installed, installed_on
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
-from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.component_views import (
     ByComponent,
     by_component,

@@ -29,8 +29,8 @@ from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log
 from controller.eventlog.recent_commits import RecentCommits
 from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
+from controller.fleet.desired.release_review import ReleaseReview
 from controller.fleet.revocation.entries import Revocations
-from controller.fleet.rollout.release_review import ReleaseReview
 from controller.fleet.set_back import key_of, pause_s
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories

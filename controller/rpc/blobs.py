@@ -8,7 +8,7 @@ from functools import cache
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
-from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
+from controller.fleet.node_flags import HAS_BLOBS, may_be
 from controller.replica.additions import why_incomplete
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
 from controller.replica.owners import Owned

@@ -9,8 +9,8 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
+from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts
-from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.replica.replica import Replica
 from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
 from controller.rpc.facts.rules import RuleCheck

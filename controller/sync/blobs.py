@@ -22,7 +22,7 @@ from operator import attrgetter
 from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataKept
-from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
+from controller.fleet.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.children import children_of
 from controller.replica.owners import Owned

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from souverix.v1 import (
     drift_pb2,
 )

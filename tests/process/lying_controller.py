@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from controller.fleet.command.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.main import main
 from souverix.agent.v1 import action_pb2
 

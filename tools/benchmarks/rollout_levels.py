@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
 from tools.benchmarks.deployment import (

@@ -10,10 +10,7 @@ import numpy.typing as npt
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.targets import check_count
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts
-from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
-from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
-from controller.fleet.twin.change_rules import (
+from controller.fleet.desired.change_rules import (
     Level,
     allowed_span,
     check_levels,
@@ -22,6 +19,9 @@ from controller.fleet.twin.change_rules import (
     required_battery_pct,
     without_windows,
 )
+from controller.fleet.facts import Facts
+from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
+from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2, node_pb2

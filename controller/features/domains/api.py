@@ -28,6 +28,7 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.domains.summaries import Summaries
 from controller.features.nodes.reads import fill_freshness
+from controller.fleet.desired.effective import policies_along
 from controller.fleet.facts import Facts, authority_in, state_of, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
@@ -38,7 +39,6 @@ from controller.fleet.twin.domain import (
     is_known,
     tree_sort_key,
 )
-from controller.fleet.twin.effective import policies_along
 from controller.fleet.twin.field_masks import apply_update_mask, masks_below
 from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, id_in_name
 from controller.fleet.twin.freshness import Freshness

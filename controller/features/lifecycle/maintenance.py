@@ -7,7 +7,7 @@ from functools import partial
 
 from controller.fleet.facts import Facts, exists, home_of
 from controller.fleet.lifecycle.transitions import expired
-from controller.fleet.twin.node_flags import EXPIRES, may_be
+from controller.fleet.node_flags import EXPIRES, may_be
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key

@@ -11,11 +11,11 @@ from dataclasses import replace
 from functools import partial
 
 from controller.features.lifecycle.rule_breaches import RuleBreaches
+from controller.fleet.domain_rules import quarantine_rules_in
 from controller.fleet.facts import Facts, conflicted
 from controller.fleet.lifecycle.evidence import facts_of
 from controller.fleet.lifecycle.quarantine import Breach, quarantine
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from controller.fleet.twin.domain_rules import quarantine_rules_in
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Outcome, Reconciler

@@ -23,7 +23,7 @@ from controller.fleet.lifecycle.evidence import (
 )
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from controller.fleet.twin.node_flags import MAY_MOVE, may_be
+from controller.fleet.node_flags import MAY_MOVE, may_be
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms

@@ -20,9 +20,9 @@ from controller.features.moves.obstacles import (
 )
 from controller.features.moves.progress import absent_nodes, move_message
 from controller.features.moves.slices import over_nodes
+from controller.fleet.domain_rules import approval_domain_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known
-from controller.fleet.twin.domain_rules import approval_domain_of
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import why_successor_taken
 from controller.replica.node_rules import NEW_ID, freshness_of

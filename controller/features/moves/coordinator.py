@@ -8,10 +8,10 @@ from functools import partial
 from controller.features.moves.obstacles import MAX_NAMED
 from controller.features.moves.slices import over_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
+from controller.fleet.domain_rules import approval_domain_of
 from controller.fleet.facts import some_of
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import exempted
-from controller.fleet.twin.domain_rules import approval_domain_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT

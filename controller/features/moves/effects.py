@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from controller.features.moves.obstacles import MAX_NAMED, lives_in
-from controller.fleet.enrollment import tokens
-from controller.fleet.facts import Facts, exists, some_of
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     PolicyAt,
     declared_in,
     effective_state,
     policies_along,
 )
+from controller.fleet.enrollment import tokens
+from controller.fleet.facts import Facts, exists, some_of
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import State
 from souverix.formatting import counted

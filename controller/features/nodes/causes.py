@@ -7,18 +7,18 @@ from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.facts import some_of
-from controller.fleet.twin.configuration_drift import read_path, spell_path
-from controller.fleet.twin.documents import Keys, is_within, leaves
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
-from controller.fleet.twin.effective import (
+from controller.fleet.configuration_drift import read_path, spell_path
+from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
     Contribution,
     EffectiveState,
     GovernedField,
     PolicyAt,
 )
-from controller.fleet.twin.sources import contributions_by_key, deciding
+from controller.fleet.desired.sources import contributions_by_key, deciding
+from controller.fleet.documents import Keys, is_within, leaves
+from controller.fleet.drift_waivers import COMPONENTS_FIELD
+from controller.fleet.facts import some_of
 
 #: Most keys that one note names. It is one line of a table.
 MAX_NAMED: Final = 5

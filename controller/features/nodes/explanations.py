@@ -12,26 +12,26 @@ from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
 from controller.fleet.assignment.rules import id_of
+from controller.fleet.configuration_drift import read_path, spell_path
+from controller.fleet.desired.effective import (
+    GOVERNED_FIELDS,
+    EffectiveState,
+    GovernedField,
+    effective_state,
+    policy_to_follow,
+)
+from controller.fleet.drift_waivers import (
+    COMPONENTS_FIELD,
+    MEASURED_FIELD,
+    POLICY_FIELD,
+    VERSION_FIELD,
+)
 from controller.fleet.lifecycle.updates import shown_lifecycle
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import (
     viewed_component,
-)
-from controller.fleet.twin.configuration_drift import read_path, spell_path
-from controller.fleet.twin.drift_waivers import (
-    COMPONENTS_FIELD,
-    MEASURED_FIELD,
-    POLICY_FIELD,
-    VERSION_FIELD,
-)
-from controller.fleet.twin.effective import (
-    GOVERNED_FIELDS,
-    EffectiveState,
-    GovernedField,
-    effective_state,
-    policy_to_follow,
 )
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt

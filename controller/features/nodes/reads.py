@@ -17,6 +17,10 @@ from controller.features.nodes.basic_view import fill_basic, keep_basic
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import Members, members_of
 from controller.fleet.assignment.record import describe_steps
+from controller.fleet.assignment.resolution import resolved_release
+from controller.fleet.desired.change_rules import check_change_allowed
+from controller.fleet.desired.effective import versions_in
+from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import Stage, Trigger, legal_from, stage_of
@@ -24,7 +28,6 @@ from controller.fleet.revisions.history import keys_of as policy_keys
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import fill_trust, trust_with
-from controller.fleet.twin.change_rules import check_change_allowed
 from controller.fleet.twin.compliance import Compliance
 from controller.fleet.twin.component_views import (
     fill_target_versions,
@@ -35,10 +38,8 @@ from controller.fleet.twin.connectivity import (
     reported_until_ms,
     synced_ms,
 )
-from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import delays_of
-from controller.fleet.twin.effective import versions_in
 from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.freshness import Freshness
@@ -51,7 +52,6 @@ from controller.fleet.twin.node import (
     fill_node,
     find_node,
 )
-from controller.fleet.twin.resolution import resolved_release
 from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER

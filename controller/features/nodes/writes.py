@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import move_assigned_node, reassigning
 from controller.fleet.assignment.record import assignment_of, in_progress
+from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.twin.field_masks import apply_update_mask, masks_below
 from controller.fleet.twin.fields import (
     accept_desired_state,

@@ -1,4 +1,4 @@
-"""Policies of domains. `controller/fleet/twin/effective.py` decides which policies govern a node."""
+"""Policies of domains. `controller/fleet/desired/effective.py` decides which policies govern a node."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from controller.features.policies.preview import preview
 from controller.features.policies.revisions import add_revisions, revision_message
 from controller.features.policies.vulnerabilities import compared, limits_below, refusals
 from controller.features.rollouts.waves import check_strategy
+from controller.fleet.desired.effective import PolicyAt, policies_of, policies_of_node
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import history_of, policy_of_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.effective import PolicyAt, policies_of, policies_of_node
 from controller.fleet.twin.fields import check_policy_spec, id_in_name
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot

@@ -20,12 +20,12 @@ from controller.features.policies.vulnerabilities import release_changes
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.audit.changes import changes_between, cut
-from controller.fleet.rollout.release_review import ReleaseChange
+from controller.fleet.configuration_drift import spell_path
+from controller.fleet.desired.effective import EffectiveState, PolicyAt, policies_at
+from controller.fleet.desired.release_review import ReleaseChange
+from controller.fleet.desired.sources import deciding
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.configuration_drift import spell_path
-from controller.fleet.twin.effective import EffectiveState, PolicyAt, policies_at
 from controller.fleet.twin.node import find_node
-from controller.fleet.twin.sources import deciding
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.drift_cache import UNSHARED
 from federation.state.state import State

@@ -9,11 +9,11 @@ import numpy as np
 from controller.features.policies.risks import listed
 from controller.features.rollouts.verdict import name_of, why_not_next
 from controller.features.rollouts.waves import Rows, Waves, can_start
+from controller.fleet.desired.change_rules import levels_above
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import is_same_revision
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.rollout.strategy import budget_of, limits_of
-from controller.fleet.twin.change_rules import levels_above
 from controller.readmodel.filter import reads_inventory
 from controller.readmodel.snapshot import Snapshot
 from federation.state.data_policy import OBSERVATIONS, restricting_domain

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.config_files import labels_of
-from controller.fleet.twin.effective import (
+from controller.fleet.assignment.resolution import resolved_release
+from controller.fleet.desired.effective import (
     EffectiveState,
     PolicyAt,
     effective_state,
     in_precedence,
     policies_along,
 )
-from controller.fleet.twin.resolution import resolved_release
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.config_files import labels_of
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import State

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.controls import undo_target
 from controller.fleet.revisions.edits import domain_views
-from controller.fleet.revisions.gates import why_changed, why_unapproved
 from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.rollout.controls import undo_target
+from controller.fleet.rollout.gates import why_changed, why_unapproved
 from souverix.v1 import policy_pb2
 
 

@@ -9,10 +9,10 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
+from controller.fleet.configuration_drift import spell_path
+from controller.fleet.desired.effective import EffectiveState
+from controller.fleet.documents import Keys, changes, value_at
 from controller.fleet.supply.applications import why_impossible
-from controller.fleet.twin.configuration_drift import spell_path
-from controller.fleet.twin.documents import Keys, changes, value_at
-from controller.fleet.twin.effective import EffectiveState
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.rollout.release_review import (
+from controller.fleet.desired.release_review import (
     ReleaseChange,
     ReleaseReview,
     ReviewedRelease,

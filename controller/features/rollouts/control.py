@@ -10,8 +10,8 @@ from controller.features.rollouts.status import rollout_message
 from controller.fleet.facts import Facts
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.controls import control, stopped_by_user
 from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.rollout.controls import control, stopped_by_user
 from controller.fleet.rollout.jobs import Job, job_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text

@@ -19,10 +19,10 @@ from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
 from controller.fleet.assignment.rules import choose, id_of
 from controller.fleet.assignment.states import BROKEN, NO_VERDICT, UNAVAILABLE, UNSUCCESSFUL, State
+from controller.fleet.desired.change_rules import Level, check_levels, levels_above, without_windows
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.revisions.history import PolicyHistory
-from controller.fleet.twin.change_rules import Level, check_levels, levels_above, without_windows
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import Standing, Standings

@@ -19,15 +19,15 @@ from controller.features.rollouts.rollout import Rollout, record_of, restriction
 from controller.features.rollouts.status import run_named
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.evidence import reported_reason
 from controller.fleet.assignment.record import Step, assignment_of, in_progress, step_of
 from controller.fleet.assignment.report import report_of
 from controller.fleet.assignment.states import Observation
 from controller.fleet.command.delivery import Target
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.messages import delivery_to
+from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.rollout.strategy import budget_of
-from controller.fleet.twin.change_rules import check_levels
 from controller.fleet.twin.domain import is_known
 from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import freshness_of

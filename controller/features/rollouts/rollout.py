@@ -6,14 +6,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.fleet.assignment.rules import id_of
+from controller.fleet.desired.change_rules import Level, levels_above
+from controller.fleet.domain_rules import demanding_approval
 from controller.fleet.facts import Facts, authority_in
-from controller.fleet.revisions import gates
 from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
 from controller.fleet.revisions.marks import Marks, RolloutId
-from controller.fleet.rollout import jobs
+from controller.fleet.rollout import gates, jobs
 from controller.fleet.rollout.runs import Run
-from controller.fleet.twin.change_rules import Level, levels_above
-from controller.fleet.twin.domain_rules import demanding_approval
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy

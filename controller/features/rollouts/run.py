@@ -29,7 +29,7 @@ from controller.features.rollouts.rollout import (
 )
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import some_of
-from controller.fleet.revisions.gates import why_changed, why_missing
+from controller.fleet.rollout.gates import why_changed, why_missing
 from controller.fleet.rollout.runs import Run
 from controller.fleet.rollout.strategy import aborts_on_failure, budget_of
 from federation.events.identifiers import Origin

@@ -12,8 +12,8 @@ import numpy.typing as npt
 
 from controller.features.commands.targets import may_be_updated
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.desired.change_rules import Level, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.twin.change_rules import Level, check_levels
 from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import rollout_filter

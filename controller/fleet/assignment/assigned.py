@@ -20,15 +20,7 @@ from controller.fleet.assignment.record import (
 from controller.fleet.assignment.report import Report, report_of
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, State
-from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.applications import why_impossible
-from controller.fleet.supply.installed import Match, compare_content, installed_in
-from controller.fleet.twin.documents import value_at
-from controller.fleet.twin.domain_rules import path_to
-from controller.fleet.twin.drift_waivers import UPDATER_FIELD
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     EffectiveState,
     NodeDeclaration,
     PolicyAt,
@@ -37,8 +29,16 @@ from controller.fleet.twin.effective import (
     policies_at,
     versions_in,
 )
-from controller.fleet.twin.software import uncovered_purge
-from controller.fleet.twin.sources import deciding
+from controller.fleet.desired.software import uncovered_purge
+from controller.fleet.desired.sources import deciding
+from controller.fleet.documents import value_at
+from controller.fleet.domain_rules import path_to
+from controller.fleet.drift_waivers import UPDATER_FIELD
+from controller.fleet.facts import Facts
+from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.applications import why_impossible
+from controller.fleet.supply.installed import Match, compare_content, installed_in
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import Standing, Standings, StepComponent
 

@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from souverix.versions import why_irreversible
-
+from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.effective import EffectiveState
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import node_pb2
+from souverix.versions import why_irreversible
 
 #: Replaces the node's name as a source, so that equal nodes can share cached results.
 OVERRIDE = "the node's override"

@@ -14,9 +14,9 @@ from typing import Any
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, drop_steps, owner_of, write_assignment
 from controller.fleet.assignment.rules import id_of
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.history import histories_along
-from controller.fleet.twin.domain_rules import path_to
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2

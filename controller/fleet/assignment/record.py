@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import Final
 
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, State
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts
-from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal

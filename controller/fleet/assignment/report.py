@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.facts import Facts
 from controller.fleet.supply.applications import reported_updater
-from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.settings.applications import REMOVALS, is_as_declared

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from controller.fleet.facts import exists, home_of, some_of
-from controller.fleet.twin.node_flags import LIVES_HERE
+from controller.fleet.node_flags import LIVES_HERE
 from federation.errors import InvalidWrite, NotFound, OutOfReach
 from federation.rules.authority import AuthorityTable
 from federation.state.scan import Scan

@@ -11,11 +11,11 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
 from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
-from controller.fleet.twin.domain_rules import demanding_domain
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key

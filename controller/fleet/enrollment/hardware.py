@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
+from controller.fleet.domain_rules import demanding_domain, path_to
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
 from controller.fleet.twin.domain import is_known
-from controller.fleet.twin.domain_rules import demanding_domain, path_to
 from federation.events.aspects import (
     DOMAIN_SPEC,
     ENDORSEMENT_KEY,

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import former_keys, in_force, recorded_binding
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
     COLLECTION,
@@ -30,7 +31,6 @@ from controller.fleet.enrollment.trust_chain import quote_by
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
-from controller.fleet.twin.domain_rules import demanding_domain
 from federation.events.aspects import (
     AGENT_KEY,
     ATTESTATION,

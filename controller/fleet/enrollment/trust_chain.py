@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
+from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import Facts
-from controller.fleet.twin.domain_rules import demanding_domain
 from federation.events.aspects import ATTESTATION, TRUST_CHAIN
 from souverix.formatting import enum_field_name
 from souverix.v1 import attestation_pb2, node_pb2

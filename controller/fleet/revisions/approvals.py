@@ -6,8 +6,8 @@ would withdraw every policy from the domain's nodes.
 
 from __future__ import annotations
 
+from controller.fleet.domain_rules import demanding_approval, path_to
 from controller.fleet.facts import Facts, authority_in
-from controller.fleet.twin.domain_rules import demanding_approval, path_to
 from federation.events.aspects import APPROVAL_REQUIREMENT
 from federation.events.identifiers import Key
 

@@ -6,6 +6,7 @@ import hashlib
 from functools import partial
 from typing import Final
 
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, exists, state_of, timestamp
 from controller.fleet.revisions.approvals import after_requirements_ms, approval_domains
 from controller.fleet.revisions.history import (
@@ -18,7 +19,6 @@ from controller.fleet.revisions.history import (
 )
 from controller.fleet.revisions.marks import RolloutId, Writer
 from controller.fleet.supply.release_index import ReleaseIndex
-from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import Existence

@@ -19,10 +19,10 @@ from functools import cached_property
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, authority_in, exists, resource_name, state_of
 from controller.fleet.revisions.approvals import required_since_ms
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
-from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import (
     APPROVAL_REQUIREMENT,
     DOMAIN_SPEC,

@@ -13,9 +13,9 @@ import hashlib
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, authority_in, optional_ms, state_of, timestamp
 from controller.fleet.revisions.approvals import after_requirements_ms
-from controller.fleet.twin.domain_rules import path_to
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1.revisions_pb2 import (

@@ -1,1 +1,1 @@
-"""Rollouts: how a new version, configuration or policy reaches a fleet of which a part is always away."""
+"""Rollouts: strategies, gates, user controls and jobs. Does no I/O."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import hashlib
 from typing import Final, NamedTuple
 
+from controller.fleet.desired.change_rules import Level, freezes_above, levels_above
+from controller.fleet.domain_rules import approval_domain_of
 from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
 from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
-from controller.fleet.twin.domain_rules import approval_domain_of
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride

@@ -7,10 +7,10 @@ from typing import Final
 
 from google.protobuf.struct_pb2 import Struct
 
+from controller.fleet.configuration_drift import spell_path
+from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.configuration_drift import spell_path
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY, labels_among

@@ -8,19 +8,19 @@ from typing import NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.supply.config_files import FILES_FIELD
-from controller.fleet.twin.component_drift import DriftObject
-from controller.fleet.twin.configuration_drift import (
+from controller.fleet.configuration_drift import (
     FieldDifference,
     Path,
     configuration_hash,
     fields_of,
     spell_path,
 )
-from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, MEASURED_FIELD, VERSION_FIELD
-from controller.fleet.twin.effective import EffectiveState, GovernedField, policy_to_follow
+from controller.fleet.desired.effective import EffectiveState, GovernedField, policy_to_follow
+from controller.fleet.desired.sources import contributions_by_key
+from controller.fleet.drift_waivers import CONFIGURATION_FIELD, MEASURED_FIELD, VERSION_FIELD
+from controller.fleet.supply.config_files import FILES_FIELD
+from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.software_drift import DIGEST_FIELD
-from controller.fleet.twin.sources import contributions_by_key
 from souverix.v1 import drift_pb2
 
 

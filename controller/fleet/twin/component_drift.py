@@ -6,11 +6,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.assignment.guard import is_configuration_withdrawn
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.applications import compare_updater
-from controller.fleet.supply.config_files import FILES_FIELD, compare_files
-from controller.fleet.supply.installed import installed_in
-from controller.fleet.twin.configuration_drift import (
+from controller.fleet.configuration_drift import (
     DIFFERS_SEVERITY,
     ComparisonRules,
     FieldDifference,
@@ -19,8 +15,12 @@ from controller.fleet.twin.configuration_drift import (
     configuration_hash,
     fields_of,
 )
-from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
-from controller.fleet.twin.effective import GovernedField
+from controller.fleet.desired.effective import GovernedField
+from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.applications import compare_updater
+from controller.fleet.supply.config_files import FILES_FIELD, compare_files
+from controller.fleet.supply.installed import installed_in
 from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
 from souverix.v1 import drift_pb2, node_pb2
 

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from controller.fleet.domain_rules import (
+    approval_domain_of,
+    demanding_domain,
+    drift_correction_in,
+    quarantine_rules_in,
+)
 from controller.fleet.facts import (
     Facts,
     authority_in,
@@ -16,16 +22,10 @@ from controller.fleet.facts import (
     siblings_by_key,
     state_of,
 )
+from controller.fleet.node_flags import LIVES_HERE, may_be
 from controller.fleet.twin.connectivity import controller_mode
-from controller.fleet.twin.domain_rules import (
-    approval_domain_of,
-    demanding_domain,
-    drift_correction_in,
-    quarantine_rules_in,
-)
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
-from controller.fleet.twin.node_flags import LIVES_HERE, may_be
 from federation.errors import NotFound
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key

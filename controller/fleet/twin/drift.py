@@ -13,6 +13,25 @@ from dataclasses import dataclass
 from functools import partial
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.configuration_drift import (
+    DIFFERS_SEVERITY,
+    ComparisonRules,
+    FieldDifference,
+    difference_message,
+    join_rules,
+)
+from controller.fleet.desired.effective import (
+    EffectiveState,
+    GovernedField,
+    PolicyAt,
+    policy_to_follow,
+)
+from controller.fleet.drift_waivers import (
+    MEASURED_FIELD,
+    POLICY_FIELD,
+    VERSION_FIELD,
+    Waivers,
+)
 from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
@@ -20,25 +39,6 @@ from controller.fleet.twin.component_drift import ComponentComparison, DriftObje
 from controller.fleet.twin.component_views import (
     ByComponent,
     target_versions,
-)
-from controller.fleet.twin.configuration_drift import (
-    DIFFERS_SEVERITY,
-    ComparisonRules,
-    FieldDifference,
-    difference_message,
-    join_rules,
-)
-from controller.fleet.twin.drift_waivers import (
-    MEASURED_FIELD,
-    POLICY_FIELD,
-    VERSION_FIELD,
-    Waivers,
-)
-from controller.fleet.twin.effective import (
-    EffectiveState,
-    GovernedField,
-    PolicyAt,
-    policy_to_follow,
 )
 from controller.fleet.twin.node import NodeAt
 from controller.fleet.twin.value_limits import (

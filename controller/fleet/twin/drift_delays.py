@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.revisions.gates import levels_for, why_changed
+from controller.fleet.configuration_drift import FieldDifference
+from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
-from controller.fleet.twin.change_rules import check_change_allowed, check_levels
+from controller.fleet.rollout.gates import levels_for, why_changed
 from controller.fleet.twin.compliance import sources_of_differences
 from controller.fleet.twin.component_drift import DriftObject
-from controller.fleet.twin.configuration_drift import FieldDifference
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
 from souverix.v1 import drift_pb2
 from souverix.v1.drift_pb2 import DriftDelay

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.twin.value_limits import check_value_limits
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id

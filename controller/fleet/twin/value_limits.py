@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
-from controller.fleet.twin.effective import PolicyAt
+from controller.fleet.desired.effective import PolicyAt
 from federation.errors import InvalidWrite
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2

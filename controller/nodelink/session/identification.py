@@ -16,9 +16,9 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import binding_of
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.facts import Home, home_of
-from controller.fleet.twin.domain_rules import demanding_domain
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
     REJECTED_RETRY_S,

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import zstandard
 
 from controller.eventlog.disk import is_refusal
+from controller.fleet.node_flags import flags_of
 from controller.fleet.twin.history import Transitions, newest
-from controller.fleet.twin.node_flags import flags_of
 from controller.readmodel.store.connections import Connections
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.auth.roles import Role
+from controller.fleet.desired.software import added_releases, releases_in
+from controller.fleet.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.revisions.history import histories_along
 from controller.fleet.rollout.jobs import Job, job_of
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.supply.release_index import covers
-from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.fleet.twin.software import added_releases, releases_in
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.node_summary import summarise

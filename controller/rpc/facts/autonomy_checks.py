@@ -11,16 +11,16 @@ import copy
 from collections.abc import Callable
 from typing import Final
 
-from controller.fleet.facts import exists
-from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.revisions.history import PolicyHistory
-from controller.fleet.supply.admitted_content import names_software
-from controller.fleet.twin.software import (
+from controller.fleet.desired.software import (
     added_releases,
     may_change_versions,
     releases_in,
     written_along,
 )
+from controller.fleet.facts import exists
+from controller.fleet.lifecycle.stages import Stage, stage_of
+from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.supply.admitted_content import names_software
 from controller.replica.node_rules import (
     OPERATE,
     POLICIES,

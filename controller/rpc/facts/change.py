@@ -11,8 +11,8 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
+from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts, Home, home_of
-from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write

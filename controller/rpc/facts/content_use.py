@@ -6,6 +6,9 @@ from collections.abc import Iterator
 from itertools import chain
 
 from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.desired.effective import (
+    Level,
+)
 from controller.fleet.facts import resource_name
 from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
@@ -13,9 +16,6 @@ from controller.fleet.rollout.jobs import job_of
 from controller.fleet.supply.platforms import contents_of, payloads_of
 from controller.fleet.supply.release_index import Claim, ReleaseIndex, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
-from controller.fleet.twin.effective import (
-    Level,
-)
 from federation.events.aspects import (
     ACTUAL_STATE,
     DESIRED_STATE,

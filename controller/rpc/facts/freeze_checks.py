@@ -1,6 +1,6 @@
 """Checks of `rules.py` for freezes: overriding one, or moving a node out of one, needs a role in its domain.
 
-Whether a change waits for a freeze is decided when it is sent: `controller/fleet/twin/change_rules.py`.
+Whether a change waits for a freeze is decided when it is sent: `controller/fleet/desired/change_rules.py`.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet.command.messages import changes_node
-from controller.fleet.twin.change_rules import (
+from controller.fleet.desired.change_rules import (
     Level,
     check_levels,
     freezes_above,
 )
-from controller.fleet.twin.domain_rules import path_to
+from controller.fleet.domain_rules import path_to
 from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.facts.change import FactChange
 from souverix.internal.v1 import facts_pb2

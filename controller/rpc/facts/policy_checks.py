@@ -18,15 +18,7 @@ from typing import NamedTuple
 from google.protobuf.struct_pb2 import Struct
 
 from controller.auth.roles import Role
-from controller.fleet.enrollment.hardware import node_spec_of
-from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import histories_in
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.release_index import covers
-from controller.fleet.twin.documents import merge
-from controller.fleet.twin.domain import live_subtree
-from controller.fleet.twin.domain_rules import path_to
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     PolicyAt,
     effective_state,
     named_policy,
@@ -35,8 +27,16 @@ from controller.fleet.twin.effective import (
     policies_of_node,
     versions_in,
 )
-from controller.fleet.twin.software import stable_along
-from controller.fleet.twin.sources import deciding
+from controller.fleet.desired.software import stable_along
+from controller.fleet.desired.sources import deciding
+from controller.fleet.documents import merge
+from controller.fleet.domain_rules import path_to
+from controller.fleet.enrollment.hardware import node_spec_of
+from controller.fleet.facts import Facts
+from controller.fleet.revisions.history import histories_in
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.release_index import covers
+from controller.fleet.twin.domain import live_subtree
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
 from federation.events.aspects import NODE_SPEC

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from controller.fleet.facts import exists, resource_name
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     Level,
     PolicyAt,
     effective_state,
@@ -13,7 +12,8 @@ from controller.fleet.twin.effective import (
     in_precedence,
     policies_along,
 )
-from controller.fleet.twin.software import stable_along, uncovered_purge, written_along
+from controller.fleet.desired.software import stable_along, uncovered_purge, written_along
+from controller.fleet.facts import exists, resource_name
 from controller.rpc.facts.change import FactChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT

@@ -15,8 +15,8 @@ from google.protobuf.message import Message
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
+from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts, exists
-from controller.fleet.rollout.release_review import ReviewedRelease
 from controller.replica.node_rules import (
     Permissions,
     check_autonomy,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from controller.fleet.desired.release_review import ReviewedRelease, releases_of, versions_named
 from controller.fleet.facts import resource_name
-from controller.fleet.rollout.release_review import ReviewedRelease, releases_of, versions_named
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.supply.platforms import contents_of, sbom_for

@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
+from controller.fleet.desired.effective import Level, versions_in
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software, why_not_admitted
-from controller.fleet.twin.effective import Level, versions_in
 from controller.rpc.facts.change import FactChange
 from federation.errors import NotVerified
 from souverix.internal.v1 import facts_pb2

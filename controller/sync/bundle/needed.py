@@ -8,18 +8,18 @@ from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.facts import exists
-from controller.fleet.revisions.history import histories_along
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
-from controller.fleet.twin.domain import nodes_in
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     Level,
     effective_state,
     effective_state_of_all,
     policies_along,
     versions_in,
 )
+from controller.fleet.facts import exists
+from controller.fleet.revisions.history import histories_along
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
+from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import ARTIFACT
 from federation.state.scan import Scan
 from federation.state.state import State

@@ -11,11 +11,19 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from souverix.node.storage.statedir import Database
-from souverix.node.updates.records import Target
 from souverix.v1 import node_pb2
 
 MAX_CONFIG_HASHES = 8
 """Configurations remembered per component. A rollback returns to one of the most recent."""
+
+
+class Declaration(NamedTuple):
+    """The values that a desired state declares for one component."""
+
+    has_version: bool
+    #: Empty if no configuration is declared.
+    config_hash: str
+    is_removal: bool
 
 
 class _Declared(NamedTuple):
@@ -34,7 +42,7 @@ class DeclaredValues:
 
     def record(
         self,
-        targets: Mapping[str, Target],
+        targets: Mapping[str, Declaration],
         existing: Collection[str],
         config_hash_of: Callable[[str], str],
     ) -> bool:
@@ -46,11 +54,11 @@ class DeclaredValues:
         components = {name: each for name, each in self._components.items() if name in existing}
         for name, target in targets.items():
             has_version, hashes = components.pop(name, _Declared(False, []))
-            if target.config and target.config_hash not in hashes:
+            if target.config_hash and target.config_hash not in hashes:
                 in_use_first = sorted(hashes, key=config_hash_of(name).__ne__)
                 hashes = [target.config_hash, *in_use_first][:MAX_CONFIG_HASHES]
             if not target.is_removal:
-                components[name] = _Declared(has_version or bool(target.version), hashes)
+                components[name] = _Declared(has_version or target.has_version, hashes)
         if components == self._components:
             return False
         self._database.change_node(self._node, declared_values=json.dumps(components))

@@ -20,6 +20,7 @@ from souverix.node.clock import first_set, timestamp
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import Policy
+from souverix.node.storage.declared_values import Declaration
 from souverix.node.updates.records import RESTART, Target, Update
 from souverix.node.updates.states import State
 from souverix.node.work.components import Components
@@ -191,7 +192,15 @@ class Applier:
         """Records the `declared` targets before a change and the policy after it, and reports the result once."""
         store = self.reporter.configuration
         existing = {*self._components.names, *self.reporter.unmanaged_names()}
-        self._is_report_due |= store.declared_values.record(declared, existing, self._config_hash)
+        declarations = {
+            name: Declaration(
+                bool(target.version), target.config_hash if target.config else "", target.is_removal
+            )
+            for name, target in declared.items()
+        }
+        self._is_report_due |= store.declared_values.record(
+            declarations, existing, self._config_hash
+        )
         try:
             yield
             policy = Policy(request.policy, request.policy_version) if request.policy else None

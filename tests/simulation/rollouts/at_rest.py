@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, total
 from controller.features.rollouts.status import rollout_message
+from controller.fleet.domain_rules import drift_correction_in
 from controller.fleet.facts import exists
-from controller.fleet.twin.domain_rules import drift_correction_in
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.drift_delays import delays_of
 from controller.fleet.twin.node import find_node

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.engine import Decision, Engine, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.following import Followed, follow
 from controller.fleet.assignment.record import assignment_of, open_steps, write_assignment
 from controller.fleet.command.delivery import Target
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.messages import delivery_key
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.runs import Run

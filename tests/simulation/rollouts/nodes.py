@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from controller.fleet.assignment.record import Step
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import node_pb2
 from souverix.versions import why_irreversible

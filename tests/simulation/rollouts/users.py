@@ -11,10 +11,10 @@ from controller.features.rollouts.status import rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassigning
 from controller.fleet.assignment.record import assignment_of, in_progress
 from controller.fleet.facts import exists, timestamp
-from controller.fleet.revisions.controls import control
 from controller.fleet.revisions.edits import domain_views, write_policy
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import resumed
+from controller.fleet.rollout.controls import control
 from controller.fleet.rollout.jobs import job_of
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node

@@ -15,7 +15,7 @@ from functools import cache
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.agent import RUN_BYTES
 from souverix.node.clock import US_PER_S, duration, timestamp

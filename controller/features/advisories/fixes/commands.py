@@ -8,10 +8,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import exists
-from controller.fleet.revisions.history import histories_in, history_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
     Level,
@@ -19,6 +16,9 @@ from controller.fleet.twin.effective import (
     effective_state,
     policies_along,
 )
+from controller.fleet.facts import exists
+from controller.fleet.revisions.history import histories_in, history_of
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import State
 from souverix.versions import is_downgrade
 

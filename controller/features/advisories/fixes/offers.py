@@ -16,7 +16,7 @@ from controller.features.advisories.fixes.releases import (
     why_above_limit,
 )
 from controller.features.advisories.fixes.selection import Affected, needs_attention
-from controller.fleet.rollout.release_review import ReviewedRelease
+from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for, name_of, platform_of
 from federation.state.state import State

@@ -20,7 +20,7 @@ from controller.features.advisories.matching.survey import Survey
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import Status
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
-from controller.fleet.rollout.release_review import ReleaseChange, ReviewedRelease
+from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
 from controller.sync.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State

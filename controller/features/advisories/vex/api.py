@@ -13,8 +13,8 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex.documents import read_document
 from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSuppressions
 from controller.features.supply.sboms.purls import missing_namespace, read_purl
+from controller.fleet.drift_waivers import MAX_WAIVER_DAYS
 from controller.fleet.facts import Facts
-from controller.fleet.twin.drift_waivers import MAX_WAIVER_DAYS
 from controller.fleet.twin.fields import MAX_VALUE_BYTES, MAX_WORD_BYTES, check_text
 from controller.replica.replica import Replica
 from controller.rpc.host import Host

@@ -9,20 +9,20 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.declared_secrets import secrets_of
+from controller.fleet.desired.effective import (
+    PolicyAt,
+    declared_in,
+    effective_state_by,
+    policies_at,
+    versions_in,
+)
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, authority_in, is_retired, some_of, state_of
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
     histories_along,
     history_of,
-)
-from controller.fleet.twin.domain_rules import path_to
-from controller.fleet.twin.effective import (
-    PolicyAt,
-    declared_in,
-    effective_state_by,
-    policies_at,
-    versions_in,
 )
 from federation.events.aspects import DOMAIN_SPEC, POLICY_HISTORY
 from federation.events.identifiers import Key

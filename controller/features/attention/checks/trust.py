@@ -19,13 +19,13 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import format_findings, state_at, state_in
 from controller.fleet.attestation.states import Integrity
+from controller.fleet.desired.effective import versions_in
 from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import installed_on, verdict_on
 from controller.fleet.trust_score import Doubt
-from controller.fleet.twin.effective import versions_in
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import ATTESTATION, INVENTORY, NODE_SPEC, PLACEMENT, RETURN_INCIDENT

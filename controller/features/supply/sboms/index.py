@@ -40,9 +40,9 @@ from controller.features.supply.sboms.sbom import (
 )
 from controller.features.supply.sboms.store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
+from controller.fleet.node_flags import HAS_BLOBS, may_be
 from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.measurements import Change
-from controller.fleet.twin.node_flags import HAS_BLOBS, may_be
 from controller.readmodel.ids import GROWTH
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned

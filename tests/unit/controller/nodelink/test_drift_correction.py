@@ -65,7 +65,9 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     await write(served, "nodes/n1", desired_state=own)
     assert (await desired(agent)).components["app"].target_version == "2.1.0"
     await served.submit(lambda p: write_policy(p, ROOT, "base", None, principal="user:test"))
-    expected = action_pb2.ResolvedConfig(components={"app": {"target_version": "2.1.0"}})
+    expected = action_pb2.ResolvedConfig(
+        components={"app": action_pb2.ResolvedComponent(target_version="2.1.0")}
+    )
     assert await desired(agent) == expected
 
 

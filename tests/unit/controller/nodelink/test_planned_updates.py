@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended

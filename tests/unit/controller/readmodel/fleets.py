@@ -6,15 +6,15 @@ from datetime import UTC, datetime
 from random import Random
 from typing import Any
 
+from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.desired.effective import effective_state
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.trust_score import fill_trust
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
-from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
 from federation.events.aspects import (

@@ -6,8 +6,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.desired.effective import policies_along
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.effective import policies_along
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from controller.fleet.twin.effective import policies_along
+from controller.fleet.desired.effective import policies_along
 from controller.readmodel.changes import Changes
 from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from controller.fleet.desired.effective import effective_state
 from controller.fleet.facts import exists
-from controller.fleet.twin.effective import effective_state
 from federation.events.aspects import (
     ATTESTATION_DEMAND,
     COMMAND,

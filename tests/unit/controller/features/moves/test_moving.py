@@ -12,7 +12,7 @@ from controller.config.moved import after_moves, read_moves
 from controller.features.moves import switch
 from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
-from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import exists, home_of
 from controller.fleet.rollout.runs import Run
 from controller.fleet.supply.release_index import ReleaseIndex

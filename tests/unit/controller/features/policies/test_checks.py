@@ -17,9 +17,9 @@ from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
+from controller.fleet.desired.effective import effective_state, policies_of_node
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from controller.fleet.twin.effective import effective_state, policies_of_node
 from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
 from federation.errors import WrongState

@@ -12,7 +12,7 @@ import pytest
 
 from controller.features.policies import effects
 from controller.fleet.audit.changes import changes_between
-from controller.fleet.twin.effective import effective_state
+from controller.fleet.desired.effective import effective_state
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX

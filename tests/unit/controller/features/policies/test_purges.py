@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.twin.effective import effective_state
+from controller.fleet.desired.effective import effective_state
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2

@@ -69,7 +69,7 @@ async def test_a_deleted_policy_keeps_its_history_and_undo_restores_it(served: C
     await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, validate_only=True)
     restored = await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE)
     policy = await get_policy(served)
-    assert (policy.spec.components, policy.stable_revision) == (app("2.0"), restored)
+    assert (dict(policy.spec.components), policy.stable_revision) == (app("2.0"), restored)
     assert len(await revisions(served)) == 3
 
 
@@ -107,7 +107,7 @@ async def test_a_changed_release_pauses_the_revision_until_a_retry(served: Contr
     assert "has changed" in (await refusal(approve(served)))[2]
     await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
     retried, _ = await revisions(served)
-    assert (retried.state, retried.release_digests) == (
+    assert (retried.state, dict(retried.release_digests)) == (
         policy_pb2.REVISION_STATE_PROGRESSING,
         {"app": DIGEST},
     )

@@ -10,7 +10,6 @@ from typing import Any
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Step, assignment_of
 from controller.fleet.assignment.states import State
-
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.twin.effective import effective_state
+from controller.fleet.desired.effective import effective_state
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key

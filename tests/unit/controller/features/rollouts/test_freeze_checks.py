@@ -11,7 +11,7 @@ import pytest
 
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.control import RolloutControl
-from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions.history import history_of
 from controller.scheduling.steady_clock import wall_clock_ms

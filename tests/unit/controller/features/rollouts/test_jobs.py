@@ -9,8 +9,8 @@ from pathlib import Path
 
 import grpc
 import pytest
-from controller.fleet.assignment.states import State
 
+from controller.fleet.assignment.states import State
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
 from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE

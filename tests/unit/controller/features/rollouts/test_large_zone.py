@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 from controller.fleet.assignment.states import State
-
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (

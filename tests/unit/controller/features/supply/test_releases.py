@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controller.app import FEATURES
-from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import platform_list_of
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, measured_release

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from controller.fleet.revisions import marks
-from controller.fleet.revisions.controls import control
-from controller.fleet.revisions.edits import write_policy
-from controller.fleet.revisions.history import PolicyHistory, history_of
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.following import Followed, follow
 from controller.fleet.assignment.membership import move_assigned_node, reassigning
 from controller.fleet.assignment.record import step_of, write_assignment
 from controller.fleet.assignment.rules import choose, id_of
 from controller.fleet.assignment.states import State
 from controller.fleet.assignment.stepping import Started, start_step
-from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.facts import timestamp
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.revisions import marks
+from controller.fleet.revisions.edits import write_policy
+from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.rollout.controls import control
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.events.aspects import (

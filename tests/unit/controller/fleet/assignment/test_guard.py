@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import State
 from controller.fleet.assignment.stepping import Started
-from controller.fleet.command.desired_state import DesiredStates
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2

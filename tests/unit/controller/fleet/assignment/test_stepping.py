@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.rules import choose
 from controller.fleet.assignment.stepping import Started
-from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from federation.events.aspects import NODE_ASSIGNMENT, SUPPLY_POLICY
 from souverix.internal.v1 import assignment_pb2

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from controller.fleet.revisions.edits import write_policy
 
-from controller.fleet.command.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
+from controller.fleet.revisions.edits import write_policy
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
 from federation.events.codec import ASPECTS
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2

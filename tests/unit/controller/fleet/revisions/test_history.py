@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.controls import control
 from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
 from controller.fleet.revisions.history import PolicyHistory, history_of, revision_of
 from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.rollout.controls import control
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
 from federation.writes.lost_changes import show_lost_changes
@@ -81,7 +81,8 @@ class Site:
             self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options
         )
         if draft is not None:
-            self.controller.submit(lambda p: p.write(*draft[0], draft[1], principal="c"))
+            (domain, subject, aspect), body = draft
+            self.controller.submit(lambda p: p.write(domain, subject, aspect, body, principal="c"))
         return draft is not None
 
     def control(self, action: str, **fields: Any) -> str:

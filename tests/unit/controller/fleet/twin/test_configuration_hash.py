@@ -5,7 +5,7 @@ import hashlib
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.twin.configuration_drift import (
+from controller.fleet.configuration_drift import (
     MAX_CACHED_BYTES,
     configuration_hash,
 )

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS
 from federation.events.aspects import (
     ACTUAL_STATE,

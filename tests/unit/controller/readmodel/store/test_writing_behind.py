@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
 from controller.fleet.twin.history import MAX_TRANSITIONS
-from controller.fleet.twin.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, LIVES_HERE, MAY_MOVE
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2

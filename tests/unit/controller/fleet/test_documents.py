@@ -10,9 +10,9 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.documents import changes, is_within, leaves, merge, value_at
-from controller.fleet.twin.effective import Contribution
-from controller.fleet.twin.sources import contributions_by_key
+from controller.fleet.desired.effective import Contribution
+from controller.fleet.desired.sources import contributions_by_key
+from controller.fleet.documents import changes, is_within, leaves, merge, value_at
 from souverix.v1 import node_pb2
 
 Document = dict[str, Any]

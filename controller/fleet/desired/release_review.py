@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from controller.fleet.desired.effective import Level, policies_along, versions_in
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.effective import Level, policies_along, versions_in
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2
 
 #: Pairs of a component and a version.

@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from controller.fleet.desired.effective import EffectiveState
+from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts
-from controller.fleet.twin.domain_rules import path_to
-from controller.fleet.twin.effective import EffectiveState
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import read_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2

@@ -8,7 +8,7 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.configuration_drift import (
+from controller.fleet.configuration_drift import (
     ComparisonRules,
     FieldDifference,
     compare_fields,

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from controller.fleet.facts import Facts
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import domain_views, draft_revision, draft_spec, snapshot_of
-from controller.fleet.revisions.gates import changed_release
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import Draft, RolloutId, Writer
+from controller.fleet.rollout.gates import changed_release
 from federation.errors import NotFound, WrongState
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import rollout_pb2

@@ -15,14 +15,10 @@ from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.following import limits_for, specs_of
 from controller.fleet.assignment.record import Step, open_steps
 from controller.fleet.assignment.report import report_of
+from controller.fleet.assignment.resolution import resolved_release
 from controller.fleet.assignment.states import State
-from controller.fleet.facts import Facts
-from controller.fleet.lifecycle.transitions import takes_desired_state
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import names_software, why_not_admitted
-from controller.fleet.supply.platforms import platform_of
-from controller.fleet.supply.releases import NodeRelease, release_message
-from controller.fleet.twin.change_rules import (
+from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.desired.change_rules import (
     Level,
     Verdict,
     check_change_allowed,
@@ -30,10 +26,14 @@ from controller.fleet.twin.change_rules import (
     freezes_above,
     levels_above,
 )
-from controller.fleet.twin.configuration_drift import configuration_hash
-from controller.fleet.twin.domain_rules import drift_correction_in
-from controller.fleet.twin.effective import policy_to_follow
-from controller.fleet.twin.resolution import resolved_release
+from controller.fleet.desired.effective import policy_to_follow
+from controller.fleet.domain_rules import drift_correction_in
+from controller.fleet.facts import Facts
+from controller.fleet.lifecycle.transitions import takes_desired_state
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admitted_content import names_software, why_not_admitted
+from controller.fleet.supply.platforms import platform_of
+from controller.fleet.supply.releases import NodeRelease, release_message
 from federation.errors import InvalidWrite
 from federation.events.aspects import LIFECYCLE
 from souverix.agent.v1 import action_pb2

@@ -7,8 +7,8 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.twin.documents import Keys, is_within
-from controller.fleet.twin.effective import Contribution
+from controller.fleet.desired.effective import Contribution
+from controller.fleet.documents import Keys, is_within
 
 
 def contributions_by_key(contributions: Sequence[Contribution]) -> dict[Keys, Contribution]:

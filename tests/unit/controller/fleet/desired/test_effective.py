@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 import pytest
-from controller.fleet.revisions.edits import write_policy
 
-from controller.fleet.twin.effective import EffectiveState, effective_state, policy_to_follow
+from controller.fleet.desired.effective import EffectiveState, effective_state, policy_to_follow
+from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.components import app, app_of

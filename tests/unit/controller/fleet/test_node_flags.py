@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pytest
 
 from controller.fleet.command.targets import resolve
+from controller.fleet.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from controller.fleet.twin.domain import nodes_in
-from controller.fleet.twin.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import State
 from federation.state.table import Aspects

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import timestamp
-from controller.fleet.twin.change_rules import (
+from controller.fleet.desired.change_rules import (
     DEFAULT_UPDATE_S,
     Level,
     Verdict,
@@ -16,7 +15,8 @@ from controller.fleet.twin.change_rules import (
     check_change_allowed,
     usual_update_s,
 )
-from controller.fleet.twin.effective import effective_state
+from controller.fleet.desired.effective import effective_state
+from controller.fleet.facts import timestamp
 from federation.events.codec import ASPECTS
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller

@@ -21,17 +21,17 @@ from typing import Any, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.facts import Facts, exists, state_of
-from controller.fleet.revisions.history import PolicyHistory, Revision, histories_along
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.twin.configuration_drift import spell_path
-from controller.fleet.twin.documents import Keys, leaves, merge
-from controller.fleet.twin.drift_waivers import (
+from controller.fleet.configuration_drift import spell_path
+from controller.fleet.documents import Keys, leaves, merge
+from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
     CONFIGURATION_FIELD,
     UPDATER_FIELD,
     VERSION_FIELD,
 )
+from controller.fleet.facts import Facts, exists, state_of
+from controller.fleet.revisions.history import PolicyHistory, Revision, histories_along
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key

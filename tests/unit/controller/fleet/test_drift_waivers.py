@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.twin.drift_waivers import (
+from controller.fleet.drift_waivers import (
     MAX_WAIVER_DAYS,
     MAX_WAIVERS,
     Waivers,

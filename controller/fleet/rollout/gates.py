@@ -5,6 +5,8 @@ Each domain checks them for its own nodes from its own facts, so the order in wh
 
 from __future__ import annotations
 
+from controller.fleet.desired.change_rules import Level, freezes_above, levels_above
+from controller.fleet.domain_rules import approval_domain_of
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
@@ -15,8 +17,6 @@ from controller.fleet.supply.missing_content import (
     upload_command,
 )
 from controller.fleet.supply.release_index import ReleaseIndex
-from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
-from controller.fleet.twin.domain_rules import approval_domain_of
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 

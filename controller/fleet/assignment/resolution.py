@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import owner_of
+from controller.fleet.desired.effective import GovernedField, versions_in
+from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.rollout.jobs import job_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
@@ -12,8 +14,6 @@ from controller.fleet.supply.platforms import (
     platform_of,
 )
 from controller.fleet.supply.releases import NodeRelease, release_of
-from controller.fleet.twin.drift_waivers import VERSION_FIELD
-from controller.fleet.twin.effective import GovernedField, versions_in
 from souverix.v1 import artifact_pb2, release_pb2
 
 

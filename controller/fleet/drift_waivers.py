@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
+from controller.fleet.configuration_drift import Leaf, equal, leaf_of, value_of
 from controller.fleet.facts import timestamp
-from controller.fleet.twin.configuration_drift import Leaf, equal, leaf_of, value_of
 from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2

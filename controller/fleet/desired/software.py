@@ -9,11 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import histories_along
-from controller.fleet.twin.domain_rules import path_to
-from controller.fleet.twin.drift_waivers import UPDATER_FIELD
-from controller.fleet.twin.effective import (
+from controller.fleet.desired.effective import (
     EffectiveState,
     Level,
     PolicyAt,
@@ -23,6 +19,10 @@ from controller.fleet.twin.effective import (
     policies_of,
     versions_in,
 )
+from controller.fleet.domain_rules import path_to
+from controller.fleet.drift_waivers import UPDATER_FIELD
+from controller.fleet.facts import Facts
+from controller.fleet.revisions.history import histories_along
 from souverix.settings.applications import PURGED, REMOVALS
 
 
