@@ -79,7 +79,7 @@ create = ResourceVerb(
 set_ = ResourceVerb(
     "set",
     help="Change fields of a resource.\n\n"
-    "\b\nsouverixctl set desired-state a1-gw-1 --target-version 2.1.0\n"
+    "\b\nsouverixctl set desired-state a1-gw-1 --version sip=2.1.0\n"
     "souverixctl set policy global/base --config sip:log.level=info",
 )
 edit = ResourceVerb(

@@ -218,7 +218,7 @@ def test_a_payload_travels_in_volumes_until_it_is_acknowledged(
         *("create", "artifact", "global/gateway", "--kind", "package", "--payload", payload),
         *("--component", "gateway", "--component-version", "7.1"),
     )
-    root.ctl("create policy global/release --version app=7.1 --yes")
+    root.ctl("create policy global/release --version gateway=7.1 --yes")
     volumes = root.export_bundle(island, "--volume-size", "4MiB")
     assert digest in fleet.ctl("bundle", "inspect", volumes[0]).out
 

@@ -378,4 +378,4 @@ def _job_class(
 
 def _started_class(step: Step) -> NodeClass:
     wave = _BY_ID if step.is_wave_by_id else step.wave
-    return NodeClass(_STEP_STATES.get(step.state, "silent"), wave, step.state in UNAVAILABLE)
+    return NodeClass(_STEP_STATES[step.state], wave, step.state in UNAVAILABLE)

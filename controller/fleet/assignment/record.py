@@ -25,6 +25,8 @@ OUTLINE_CACHE_SIZE: Final = 256
 #: The states that a step passes through if nothing goes wrong.
 ON_TRACK: Final = IN_PROGRESS | {State.SUCCEEDED}
 
+_KNOWN_STATES: Final[frozenset[int]] = frozenset(State)
+
 
 def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
     """Returns a copy of the assignment of a node ("nodes/{id}"), which is empty if none was written.
@@ -34,7 +36,7 @@ def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
     """
     siblings = facts.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
-        return siblings[0].body() if siblings else Assignment()
+        return _normalized(siblings[0].body()) if siblings else Assignment()
     records = [each.body() for each in sorted(siblings, key=lambda each: (each.stamp, each.dot))]
     merged = Assignment(
         generation=max(each.generation for each in records),
@@ -53,7 +55,15 @@ def assignment_of(facts: Facts, domain: str, subject: str) -> Assignment:
             if source in record.pins:
                 merged.pins[source] = record.pins[source]
     merged.steps.extend(sorted(latest.values(), key=_recency))
-    return merged
+    return _normalized(merged)
+
+
+def _normalized(record: Assignment) -> Assignment:
+    """Treats step states from a newer release as silent: the node may be down, so it keeps its slot."""
+    for step in record.steps:
+        if step.state not in _KNOWN_STATES:
+            step.state = assignment_pb2.STEP_STATE_SILENT
+    return record
 
 
 def _recency(step: Step) -> tuple[int, int, str]:

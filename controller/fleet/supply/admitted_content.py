@@ -8,11 +8,6 @@ from souverix.v1 import command_pb2
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
 
 
-def names_updater(apply: command_pb2.ApplyConfig) -> bool:
-    """Tells whether a component is to be added or removed."""
-    return any(part.updater for part in apply.components.values())
-
-
 def names_software(action: command_pb2.Action) -> bool:
     """Tells whether an action names a version, a content or an updater itself."""
     parts = action.apply_config.components.values()

@@ -451,7 +451,7 @@ def test_no_method_reaches_beyond_the_zone(who: str) -> None:
     play("nothing", [("call", each) for each in calls])
 
 
-def test_no_layer_null_or_mode_takes_an_enforced_key_away() -> None:
+def test_no_rollout_null_or_mode_takes_an_enforced_key_away() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
         for number, way in enumerate(OVERRIDING)

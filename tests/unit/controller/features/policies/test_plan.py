@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.components import APP, app, running_app
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import submit
+from tests.unit.controller.features.lifecycle.node_steps import create, submit
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
@@ -86,6 +87,11 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
     assert (waves_in(reply), reply.obstacles) == ([(1, 0), (3, 1)], [])
     assert [(each.name, each.ready, each.deferred) for each in reply.plan.domains] == [(ROOT, 4, 1)]
     assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
+
+
+async def test_a_plan_includes_nodes_that_were_just_created(controller: Controller) -> None:
+    await submit(controller, *(partial(create, node=f"n{number}") for number in range(100)))
+    assert waves_in(await preview(controller)) == [(0, 100)]
 
 
 async def test_the_first_wave_always_has_an_available_node(controller: Controller) -> None:

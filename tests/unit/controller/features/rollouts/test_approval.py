@@ -35,6 +35,7 @@ from tests.unit.controller.features.rollouts.two_people import (
     start_job,
     until_shown,
     version_of,
+    write,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.cut_off_zone import ADMIN as ZONE_ADMIN
@@ -111,6 +112,25 @@ async def test_a_new_strategy_takes_effect_only_with_an_approval(served: Control
     ]
 
 
+@pytest.mark.parametrize(
+    "setting", [{"waves": [{"percent": 1}]}, {"condition": "battery >= 1"}, {"on_failure": "abort"}]
+)
+async def test_every_strategy_setting_needs_approval(served: Controller, setting: Any) -> None:
+    await approved_for_one_node(served)
+    await edit(served, strategy=GATED | setting)
+    assert (await shown(served)).awaits_approval
+    await approve(served)
+    assert not (await shown(served)).awaits_approval
+
+
+async def test_an_earlier_approval_does_not_cover_a_revert(served: Controller) -> None:
+    await approved_for_one_node(served)
+    await edit(served, components=app("3.0"))
+    await approve(served)
+    await edit(served, components=app("2.0"))
+    assert (await shown(served)).awaits_approval
+
+
 async def test_an_emergency_takes_effect_only_with_an_approval(served: Controller) -> None:
     await approved_for_one_node(served)
     read = await get_policy(served)
@@ -129,6 +149,29 @@ async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Controll
     await edit(served, tags=[])
     assert (await refusal(approve(served, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
     assert (await refusal(approve(served, revision=read.latest_revision)))[0] is REFUSED
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"tags": []}, {"strategy": GATED | {"max_unavailable": 1000}}],
+    ids=["selector", "strategy"],
+)
+async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, change: Any) -> None:
+    key = Key(ZONE, "policies/r1", POLICY)
+    spec: Any = {"components": app("2.0"), "strategy": GATED, "tags": ["one"]}
+    async with cut_off_zone(tmp_path) as zone:
+        await zone.declare(key, policy_pb2.PolicySpec(**spec))
+        await write(zone.top, key, policy_pb2.PolicySpec(**spec | change))
+        await zone.here.clock.advance(seconds=1)
+        approval = rollout_pb2.ControlRolloutRequest(
+            name=f"domains/{ZONE}/policies/r1", action=rollout_pb2.ROLLOUT_ACTION_APPROVE
+        )
+        reply = await RolloutControl(zone.here.replica).control_rollout(approval, ZONE_ADMIN)
+        assert not reply.rollout.awaits_approval
+        await zone.here.receive_from(zone.top)
+        history = history_of(zone.here.state, ZONE, "r1")
+        assert history.awaits_approval
+        assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
 
 
 async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None:

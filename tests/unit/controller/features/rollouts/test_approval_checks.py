@@ -147,6 +147,17 @@ async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
     assert desired() == app("2.0")
 
 
+async def test_an_unapproved_namesake_does_not_hide_a_named_policy(served: Controller) -> None:
+    await set_domain(served, "region", requires_approval=False)
+    await create_policy(served, "global", "next", components=app("3.0"), tags=["none"])
+    await served.stub.UpdateNode(update(desired_state={"policy": "next"}), **ADMIN)
+    await set_domain(served, "region", requires_approval=True)
+    await create_policy(served, "zone", "next", components=app("4.0"), tags=["none"])
+    assert version_of(served, "n1") == "3.0"
+    await approve(served, name="domains/zone/policies/next")
+    assert version_of(served, "n1") == "4.0"
+
+
 async def test_editing_the_domain_does_not_restart_its_requirement(served: Controller) -> None:
     await set_policy(served, "all", components=app("3.0"))
     await set_domain(served, "region", display_name="Region")

@@ -117,6 +117,17 @@ async def test_an_emergency_does_not_cover_the_next_revision(served: Controller)
     assert version_of(served, "n1") == "2.0"
 
 
+async def test_an_emergency_does_not_cover_a_wider_selector(served: Controller) -> None:
+    await add_node(served, "exposed", spec={"tags": ["exposed"]})
+    await freeze(served, "global")
+    await start(served, ADMIN, tags=["exposed"])
+    await override(served, ADMIN, "CVE-2026-1")
+    await until(lambda: version_of(served, "exposed") == "2.0")
+    await edit(served, ALICE, tags=[])
+    await until_shown(served, lambda each: each.waves and each.waves[0].deferred)
+    assert not version_of(served, "n1")
+
+
 async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
     await freeze(served, "global")
     await move(served, "n1", "other")

@@ -17,7 +17,7 @@ from controller.fleet.assignment.record import assignment_of
 from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
-from federation.events.aspects import EXISTENCE
+from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
@@ -43,6 +43,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     TAIL,
     V2,
     add_nodes,
+    assigned,
     control,
     crash,
     declare,
@@ -356,6 +357,23 @@ async def test_a_node_that_is_down_gets_the_fix_before_its_wave(controller: Cont
     await update(controller, "n1", "canary", version="2.1")
 
 
+async def test_a_stuck_node_is_still_reported_when_the_policy_stops_selecting_it(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller)
+    await crash(controller, "n1")
+    await until_shown(controller, PAUSED)
+    await controller.stub.UpdatePolicy(
+        policy_pb2.UpdatePolicyRequest(
+            policy={"name": NAME, "spec": {"tags": ["other"]}}, update_mask={"paths": ["spec.tags"]}
+        )
+    )
+    await controller.clock.advance(seconds=10)
+    assert (await rollout(controller)).used == 1
+    assert [each.node for each in (await explained(controller)).nodes] == ["n1"]
+
+
 async def test_a_node_is_stuck_only_after_its_update_has_ended(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller)
@@ -414,6 +432,47 @@ async def test_an_override_during_an_update_frees_the_slot_and_is_named(
     await update(controller, "n2")
     assert (await until_shown(controller, COMPLETED)).waves[0].overridden == 1
     assert (await explained(controller)).nodes[0].reason == "overridden by the node's override"
+
+
+async def test_an_enforced_policy_overrides_the_rollout_and_is_named(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    spec = policy_pb2.PolicySpec(components=app("1.0"), enforced=True)
+    await controller.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec)
+    )
+    await start(controller)
+    assert (await until_shown(controller, COMPLETED)).waves[0].overridden == 1
+    assert (await explained(controller)).nodes[
+        0
+    ].reason == f"overridden by domains/{ROOT}/policies/held"
+    assert not updating(controller)
+
+
+async def test_a_step_in_an_unknown_state_counts_as_silent(controller: Controller) -> None:
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1, max_failures=5)
+    await until(lambda: updating(controller))
+    record = NODE_ASSIGNMENT.message()
+    record.CopyFrom(assignment_of(controller.replica.state, ROOT, "nodes/n1"))
+    record.steps[0].state = 99  # type: ignore[assignment]
+    await controller.write(Key(ROOT, "nodes/n1", NODE_ASSIGNMENT), record)
+    await controller.clock.advance(seconds=10)
+    assert (await explained(controller)).nodes[0].state == "silent"
+    assert updating(controller) == ["n1"]
+    await update(controller, "n1", "n2")
+
+
+async def test_a_large_configuration_can_be_edited_and_undone(controller: Controller) -> None:
+    first, second = (app("1.0", {"text": letter * 40_000}) for letter in "ab")
+    await add_nodes(controller, "n1")
+    await start(controller, target=first)
+    revision = (await rollout(controller)).revision
+    await edit(controller, second)
+    await until(lambda: assigned(controller, "n1").components == second)
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, revision=revision)
+    await until(lambda: assigned(controller, "n1").components == first)
 
 
 async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> None:

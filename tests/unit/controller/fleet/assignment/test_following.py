@@ -11,7 +11,7 @@ from controller.fleet.assignment.stepping import Started, start_job_step
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
-from federation.events.aspects import DELIVERY, LINK_STATE, NODE_ASSIGNMENT
+from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import command_pb2, connectivity_pb2
 from souverix.v1.connectivity_pb2 import LinkState
@@ -61,6 +61,21 @@ def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_complete
     assert needs_following(outline_of(site.node.record), site.node.assignments) != has_completed
     site.report(V2, DOWN)
     assert site.state() is (State.SUCCEEDED if has_completed else State.STUCK)
+
+
+def test_a_late_failure_counts_only_against_the_policy_of_its_component() -> None:
+    site, modem = soaked(), {"modem": spec("3.1")}
+    site.report(V2 | {"modem": spec("3.0")})
+    site.edit(modem, "modem")
+    site.step("modem")
+    site.report(V2 | modem)
+    site.follow(SOAK_MS)
+    actual = ACTUAL_STATE.message()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[1].health = actual.runtime.health = DOWN
+    site.write(ACTUAL_STATE, actual)
+    site.follow()
+    assert (site.state(), site.state("modem")) == (State.SUCCEEDED, State.STUCK)
 
 
 def test_a_node_that_loses_the_target_no_longer_counts_as_updated() -> None:
