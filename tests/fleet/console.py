@@ -16,6 +16,9 @@ from tests.fleet.fleet import ADMIN, Fleet
 #: Shared, so that each template is compiled only once.
 _RENDERER = Renderer()
 
+#: Browsers do not submit unchecked checkboxes.
+_UNCHECKED = re.compile(r'<input type="checkbox"[^>]*(?<! checked)>')
+
 
 def console_page(fleet: Fleet, path: str, *submissions: dict[str, str]) -> httpx.Response:
     """Returns a page of the root controller's console, as the administrator sees it.
@@ -33,7 +36,9 @@ def console_page(fleet: Fleet, path: str, *submissions: dict[str, str]) -> httpx
                 await browser.get("/?key=key")
                 page = await browser.get(path, follow_redirects=True)
                 for typed in submissions:
-                    fields = re.findall(r' name="([^"]+)"[^>]* value="([^"]*)"', page.text)
+                    text = _UNCHECKED.sub("", page.text)
+                    fields = re.findall(r' name="([^"]+)"[^>]* value="([^"]*)"', text)
+                    fields += re.findall(r'<textarea[^>]* name="([^"]+)"[^>]*>([^<]*)', text)
                     form = {name: html.unescape(value) for name, value in fields} | typed
                     page = await browser.post(page.url.path, data=form, follow_redirects=True)
                 return page

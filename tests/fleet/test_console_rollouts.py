@@ -2,13 +2,34 @@
 
 from __future__ import annotations
 
+import html
+import re
+
 import pytest
 
+from souverix.console.pages.attention import step_of
+from souverix.v1 import attention_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 from tests.fleet.node_config import config_of
 
 POLICY, PAGE = "domains/global/policies/sip", "/domains/global/rollouts/sip"
+
+
+def button(fleet: Fleet, title: str) -> str:
+    """Returns the address of a button on the rollout's page."""
+    (address,) = re.findall(f'href="([^"]+)">{title}<', console_page(fleet, PAGE).text)
+    return html.unescape(address)
+
+
+def fix_button(domain: str, command: str) -> str:
+    """Returns the address of the button of a vulnerability item that offers a command."""
+    item = attention_pb2.AttentionItem(
+        kind=attention_pb2.ATTENTION_KIND_VULNERABILITY,
+        domain=domain,
+        next_step=f"souverixctl {command}",
+    )
+    return step_of(item, "/").address
 
 
 @pytest.mark.parametrize(("action", "is_degraded"), [("abort", True), ("undo", False)])
@@ -21,7 +42,7 @@ def test_a_revision_is_rolled_back(fleet: Fleet, action: str, is_degraded: bool)
     assert config_of(node) == {"port": 2}
     assert f"/do/{action}-rollout" in console_page(fleet, PAGE).text
 
-    console_page(fleet, f"/do/{action}-rollout?name={POLICY}", {"skip-waves": ""})
+    console_page(fleet, f"/do/{action}-rollout?name={POLICY}", {})
     fleet.advance(seconds=30)
 
     assert config_of(node) == {"port": 1}
@@ -57,3 +78,85 @@ def test_a_deleted_policy_keeps_its_revisions(fleet: Fleet) -> None:
     fleet.root.ctl("delete policy global/sip --yes")
 
     assert "sip=2.0" in console_page(fleet, PAGE).text
+
+
+def test_an_undo_shows_its_plan_and_warns_if_files_own_the_policy(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --config app:port=1")
+    fleet.root.ctl("label policy global/sip souverix/owner=voice")
+    fleet.root.ctl("set policy global/sip --config app:port=2 --soak-time 1s")
+    fleet.advance(seconds=30)
+
+    form = console_page(fleet, button(fleet, "Undo rollout")).text
+
+    assert "node to update" in form
+    assert "<ins><code>1</code></ins>" in form
+    assert "files of voice own this policy" in form
+
+
+def test_a_strategy_is_removed(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --config app:port=1 --wave 10%")
+
+    console_page(fleet, button(fleet, "Remove strategy"), {})
+
+    spec = fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
+    assert spec == {"components": {"app": {"configuration": {"port": 1}}}}
+    assert "Remove strategy" not in console_page(fleet, PAGE).text
+
+
+def test_an_edit_without_a_plan_is_saved(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --config app:port=1")
+
+    console_page(fleet, f"/do/edit-policy?name={POLICY}", {"display-name": "Voice"}, {})
+
+    assert "Voice" in fleet.root.ctl("describe policy global/sip").out
+
+
+def test_a_freeze_is_overridden_with_a_reason_for_the_revision_shown(fleet: Fleet) -> None:
+    node = fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s")
+    fleet.advance(seconds=30)
+    fleet.root.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
+    outdated = button(fleet, "Override freezes")
+    fleet.root.ctl("set policy global/sip --config app:port=2")
+
+    console_page(fleet, outdated, {"reason": "ticket 4711"})
+    console_page(fleet, button(fleet, "Override freezes"), {})
+    fleet.advance(seconds=30)
+    assert config_of(node) == {"port": 1}
+
+    page = console_page(fleet, button(fleet, "Override freezes"), {"reason": "ticket 4711"})
+    fleet.advance(seconds=30)
+    assert config_of(node) == {"port": 2}
+    assert "<q>ticket 4711</q>" in page.text
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "set policy global/sip --version sip=2 --wave 10%",
+        "create policy global/fix-sip --version sip=2 --node-tag a --node-tag b --priority -1 --wave 10%",
+    ],
+)
+def test_the_fix_button_writes_the_same_policy_as_the_offered_command(
+    fleet: Fleet, command: str
+) -> None:
+    fleet.root.ctl("create policy global/sip --version sip=1 --version db=1 --config sip:port=1")
+    expected = fleet.root.ctl(command, "--dry-run", "-o", "json").json["policy"]
+
+    console_page(fleet, fix_button("global", command), {})
+
+    written = fleet.root.ctl("get policy -o json", expected["name"]).json["policy"]
+    assert written["spec"] == expected["spec"]
+
+
+def test_the_button_of_a_declared_fix_leads_to_its_rollout_or_node(fleet: Fleet) -> None:
+    fleet.root.ctl("create domain zone --parent global --kind edge-zone")
+    fleet.root.ctl("create node n1 --domain zone")
+    fleet.root.ctl("create policy global/sip --version sip=2 --wave 10%")
+    fleet.advance(seconds=10)
+
+    for domain in ("global", "zone"):
+        page = console_page(fleet, fix_button(domain, "rollout status global/sip"))
+        assert "Where it stands" in page.text
+    assert fix_button("zone", "command apply-desired n1") == "/nodes/n1"

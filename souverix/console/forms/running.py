@@ -19,7 +19,7 @@ from souverix.cli.session import Session
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, WaitedTooLong
 from souverix.console.forms.action import MAX_TARGETS, Form, Outcome, Write
 from souverix.console.forms.command_line import CommandLine, short
-from souverix.v1 import node_pb2
+from souverix.v1 import node_pb2, policy_pb2
 
 #: After this time, a form makes no further call. Browsers wait five minutes for the dry run and the run together.
 MAX_RUN_S = 120.0
@@ -79,7 +79,10 @@ class _Calls:
 
     def call(self, request: Any) -> Any:
         if not hasattr(request, "request_id") or (self._write_id and request.validate_only):
-            return self._wait(self._client.call(request))
+            reply = self._wait(self._client.call(request))
+            if isinstance(reply, policy_pb2.PreviewPolicyResponse):
+                self._outcome.plan = reply
+            return reply
         name = short(getattr(request, "name", ""))
         # Whatever the command does with its option: a preview writes nothing.
         request.validate_only = not self._write_id

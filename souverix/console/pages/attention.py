@@ -119,7 +119,7 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
         match shlex.split(item.next_step)[1:]:
             case ["create" | "set" as verb, "policy", name, *options] if back:
                 return Step("Roll out the fix", _policy_form(verb, name, options, back))
-            case ["set", "desired-state", node, *_]:
+            case ["set", "desired-state", node, *_] | ["command", "apply-desired", node]:
                 return Step(_NODE.text, f"/nodes/{quote(node)}")
             case ["rollout", "status", name]:
                 owner, _, policy = name.partition("/")

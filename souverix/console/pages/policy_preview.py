@@ -8,18 +8,14 @@ from typing import Any
 from souverix.client import AsyncClient
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.console.forms.action import Outcome, Panel
-from souverix.v1 import domain_pb2, policy_pb2
+from souverix.v1 import domain_pb2
 
 
 async def _load(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
-    write = outcome.request
-    if isinstance(write, policy_pb2.DeletePolicyRequest):
-        request = policy_pb2.PreviewPolicyRequest(name=write.name)
-    else:
-        policy = outcome.reply.policy
-        request = policy_pb2.PreviewPolicyRequest(name=policy.name, spec=policy.spec)
-    home = await client.call(domain_pb2.GetDomainRequest(name=request.name.rsplit("/", 2)[0]))
-    found = await client.call(request)
+    if (found := outcome.plan) is None:
+        return {"found": None}
+    name = getattr(outcome.request, "name", "") or outcome.reply.policy.name
+    home = await client.call(domain_pb2.GetDomainRequest(name=name.rsplit("/", 2)[0]))
     # The person confirms this number. That of a partial preview differs from call to call.
     is_partial = found.examined_node_count < found.node_count
     outcome.node_count = found.node_count if is_partial else found.changed_node_count

@@ -24,7 +24,7 @@ async def _standing(verb: str, client: AsyncClient, outcome: Outcome) -> Mapping
     report = await client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
     if reason := why_ineffective(verb, rollout):
         raise BadInput(f"This would do nothing for {rollout.id}: {reason}")
-    return {"rollout": rollout, "report": report, "after": outcome.reply.rollout}
+    return {"rollout": rollout, "report": report}
 
 
 async def _effect(states: tuple[str, ...], client: AsyncClient, outcome: Outcome) -> str:
@@ -78,7 +78,21 @@ ACTIONS = {
             Field("to-revision", "Revision", hint="Empty: the previous one that was not aborted."),
             Field("skip-waves", "Open all waves at once"),
         ),
-        preview=Panel("rollout-control", partial(_standing, "undo")),
+        preview=PREVIEW,
+    ),
+    "remove-strategy": Action(
+        "Remove strategy",
+        "This edit and all later ones reach all nodes at once, without waves or a budget.",
+        "set policy {name} --unset strategy",
+        preview=PREVIEW,
+    ),
+    "override-rollout": Action(
+        "Override freezes",
+        "For emergencies: the latest revision ignores freezes, maintenance windows and other constraints.",
+        "rollout override {name}",
+        (Field("revision"),),
+        needs_reason=True,
+        preview=Panel("rollout-control", partial(_standing, "override")),
     ),
     **_control("approve", "The approval covers the content that the page showed.", *_GOING_ON),
     **_control("pause", "No further node is updated. Updates in progress continue.", "paused"),

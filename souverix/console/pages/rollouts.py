@@ -22,7 +22,7 @@ from souverix.v1 import job_pb2, policy_pb2, rollout_pb2
 MAX_REVISIONS = 20
 
 #: The actions on a rollout, in display order.
-CONTROLS = ("approve", "pause", "resume", "retry", "abort", "undo")
+CONTROLS = ("approve", "pause", "resume", "retry", "abort", "undo", "override")
 
 _COLUMNS: Columns = {
     "Rollout": lambda each: each.id,
@@ -145,8 +145,8 @@ def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
     state = label(rollout, "state")
     if control == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
-    if control == "undo":
-        return "a job cannot be undone" if is_job(rollout) else ""
+    if control in ("undo", "override"):
+        return "it is a job" if is_job(rollout) else ""
     if not rollout.HasField("strategy"):
         return "the policy has no strategy"
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
