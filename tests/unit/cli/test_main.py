@@ -69,6 +69,13 @@ async def test_every_help_shows_examples_that_the_program_understands() -> None:
             assert ran.err.startswith("error: "), ran.err
 
 
+async def test_the_examples_of_command_groups_use_existing_options() -> None:
+    for path in sorted({leaf[:-1] for leaf in leaves(program)}):
+        for example in examples(command_at(path)):
+            ran = await ctl(*shlex.split(example)[1:], "--help")
+            assert ran.exit_code == ExitCode.OK, (example, ran.err)
+
+
 def test_every_option_says_what_it_does_and_what_it_takes() -> None:
     for path in leaves(program):
         options = [each for each in command_at(path).params if isinstance(each, click.Option)]
