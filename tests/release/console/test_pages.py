@@ -190,7 +190,6 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
         "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
         "rollout held": "jobs/recalibrate",
         "policy degraded": "policies/clocks",
-        "policy edit lost": "policies/radio",
         "secret restored": "policies/clocks",
         "zone patch obsolete": "policies/clocks",
     }

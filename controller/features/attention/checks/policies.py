@@ -1,4 +1,4 @@
-"""Policies that need attention: aborted revisions, lost edits, restored secrets and obsolete zone patches."""
+"""Policies that need attention: aborted revisions, restored secrets and obsolete zone patches."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ from controller.fleet.revisions.history import (
     histories_along,
     history_of,
 )
-from federation.events.aspects import DOMAIN_SPEC, POLICY_HISTORY
-from federation.events.identifiers import Key
+from federation.events.aspects import DOMAIN_SPEC
 from federation.state.state import Applied
 from souverix.v1 import attention_pb2
 from souverix.versions import is_downgrade
@@ -39,13 +38,6 @@ POLICY_DEGRADED = AttentionKind(
     title="The rollout of policy {id} was aborted",
     group="{count} policies of {domain} have an aborted rollout",
     group_step="get rollouts --domain {domain}",
-)
-POLICY_EDIT_LOST = AttentionKind(
-    attention_pb2.ATTENTION_KIND_POLICY_EDIT_LOST,
-    weight=10,
-    title="An edit of policy {id} lost a conflict",
-    group="{count} policies of {domain} have an edit that lost a conflict",
-    group_step="get policies --domain {domain}",
 )
 SECRET_RESTORED = AttentionKind(
     attention_pb2.ATTENTION_KIND_SECRET_RESTORED,
@@ -95,7 +87,6 @@ class Policies(Tracker):
         history = history_of(facts, owner, policy, context.own_domain if is_inherited else owner)
         conditions = (
             *_check_degraded(history),
-            *_check_lost_edit(facts, history),
             *_check_restored_secrets(history),
             *_check_zone_patch(facts, history),
         )
@@ -110,19 +101,6 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
         since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
         yield _condition(
             POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
-        )
-
-
-def _check_lost_edit(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
-    """The item ends with the next edit, which merges the concurrent histories."""
-    is_forked = len(facts.siblings(Key(history.owner, history.subject, POLICY_HISTORY))) > 1
-    if is_forked and (loser := next((each for each in history.revisions if each.is_loser), None)):
-        message = (
-            f"revision {loser.id} by {loser.record.author} lost against a concurrent edit; "
-            "repeat the change if it is still needed"
-        )
-        yield _condition(
-            POLICY_EDIT_LOST, history, Severity.MEDIUM, loser.time_ms, message, "rollout history"
         )
 
 

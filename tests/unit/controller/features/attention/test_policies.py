@@ -9,10 +9,7 @@ import pytest
 from controller.features.attention.checks.policies import Policies
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import Limits
-from controller.fleet.revisions.edits import write_policy
-from souverix.v1 import policy_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
 
 
@@ -86,14 +83,3 @@ def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(
     edit(tree, ZONE, "tuned", target_version="1.0", config={"port": 1})
     assert edit(tree, target_version="2.0") == []
     assert edit(tree, ZONE, "tuned", target_version="1.0") == []
-
-
-def test_the_loser_of_concurrent_edits_is_reported_until_the_next_edit() -> None:
-    root = root_controller()
-    zone = controller_below(root, "zone-control", ZONE)
-    edit(zone, ZONE, target_version="1.0")
-    spec = policy_pb2.PolicySpec(components=app("2.0"))
-    root.submit(lambda p: write_policy(p, ZONE, "base", spec, principal="user:b", unconfirmed=True))
-    zone.receive_from(root)
-    assert items(zone, ZONE) == {"policy-edit-lost": f"souverixctl rollout history {ZONE}/base"}
-    assert edit(zone, ZONE, target_version="3.0") == []
