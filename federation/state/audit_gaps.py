@@ -85,6 +85,8 @@ class AuditGapFinder:
         held = self._state.streams.get(stream)
         if held is None or sequence > held.applied or held.has_skipped(sequence):
             return  # The write never took effect.
+        if event.HasField("policy_revision"):
+            return  # The same write is listed under its policy.
         writes = self._unmatched[stream.origin.controller, event.audit_stamp]
         writes[stream.domain, event.subject] = _Write(
             wall_ms_of(held.index.made_at(held.index.run_of(sequence), event.audit_stamp)),

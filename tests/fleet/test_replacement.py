@@ -112,7 +112,7 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
 
     output = rebuild(fleet, zone)
 
-    assert "set again: 1\n  domains/zone/policies/db: password\n" in output
+    assert "set again: 1\n  domains/zone/policies/db: app:password\n" in output
     assert "re-enroll with a new token: 1\n  revoked\n" in output
     assert "once they reach this host: 1\n  pinned\n" in output
     files = ("--config", revoked.settings_file, "--state-dir", revoked.data_dir)

@@ -228,12 +228,14 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
     assert not fleet.root.attention("SECRET_KEY_LOST")
     assert previewed_losses(zone, "SECRET_KEY") == ["domains/zone/policies/db"]
     secrets = zone.ctl("get secrets -o json").json["secrets"]
-    assert [secret["field"] for secret in secrets if secret.get("keyLost")] == ["password"]
+    assert [secret["field"] for secret in secrets if secret.get("keyLost")] == ["app:password"]
     for controller, key_lost in ((zone, ["no", "yes"]), (fleet.root, ["no", "unknown"])):
         _, *rows = controller.ctl("get secrets").out.splitlines()
         assert [row.split()[-1] for row in rows] == key_lost
 
-    zone.ctl(item.next_step.removeprefix("souverixctl ").replace("FIELD", "password"), stdin="new")
+    zone.ctl(
+        item.next_step.removeprefix("souverixctl ").replace("FIELD", "app:password"), stdin="new"
+    )
     fleet.advance(seconds=35)
     assert not zone.attention("SECRET_KEY_LOST")
     assert config_of(fleet.add_node("edge-1", zone)) == {"token": "inherited", "password": "new"}
