@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 #: Range of a Timestamp: the years 1 to 9999.
 MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
@@ -33,6 +35,9 @@ _DESCRIBING_ENUMS: Final = frozenset(
 #: Most levels of a document. Configurations have 16. Protobuf parses 32, less those of the messages around it.
 MAX_LEVELS: Final = 24
 
+#: The wire type of a group, which proto3 does not have.
+_START_GROUP: Final = 3
+
 #: Removes what is invalid from one field of a message. Returns whether there was something.
 _Remover = Callable[[Any], bool]
 
@@ -40,8 +45,37 @@ _Remover = Callable[[Any], bool]
 def remove_invalid(message: Any) -> bool:
     """Clears the fields of a message that have invalid values, at any depth. Returns whether there were any.
 
-    In a document, such a value becomes null.
+    In a document, such a value becomes null. Unknown fields are kept, unless some of them are malformed.
     """
+    found = _from_known_fields(message)
+    known = type(message)()
+    known.CopyFrom(message)
+    known.DiscardUnknownFields()
+    if known.ByteSize() != message.ByteSize() and _has_malformed_fields(message):
+        message.DiscardUnknownFields()
+        return True
+    return found
+
+
+def _has_malformed_fields(message: Any) -> bool:
+    """Returns whether a message has unknown fields that no later release can have written.
+
+    These are groups, and data that does not fit its known field. Both can nest, so that the message could be parsed
+    on its own, but not as part of a response.
+    """
+    numbers, unknown = message.DESCRIPTOR.fields_by_number, UnknownFieldSet(message)
+    fields = (unknown[index] for index in range(len(unknown)))
+    if any(each.wire_type == _START_GROUP or each.field_number in numbers for each in fields):
+        return True
+    for field, value in message.ListFields():
+        children = value if field.is_repeated else (value,)
+        for child in value.values() if isinstance(value, Mapping) else children:
+            if isinstance(child, Message) and _has_malformed_fields(child):
+                return True
+    return False
+
+
+def _from_known_fields(message: Any) -> bool:
     found = False
     for remove in _removers(message.DESCRIPTOR):
         found |= remove(message)
@@ -88,12 +122,12 @@ def remover_of(field: FieldDescriptor) -> _Remover | None:
         values = inner.fields_by_name["value"].message_type
         if values is None or not _removers(values):
             return None
-        return lambda message: sum(map(remove_invalid, getattr(message, name).values())) > 0
+        return lambda message: sum(map(_from_known_fields, getattr(message, name).values())) > 0
     if not _removers(inner):
         return None
     if field.is_repeated:
-        return lambda message: sum(map(remove_invalid, getattr(message, name))) > 0
-    return lambda message: message.HasField(name) and remove_invalid(getattr(message, name))
+        return lambda message: sum(map(_from_known_fields, getattr(message, name))) > 0
+    return lambda message: message.HasField(name) and _from_known_fields(getattr(message, name))
 
 
 def _check_of(field: FieldDescriptor) -> Callable[[Any], bool] | None:

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
 from federation.events.causality import Context, covers, has_seen
@@ -237,7 +239,7 @@ class Proposal:
         an event that stands for an earlier one; others are marked by the domain's committed conflict strategy.
 
         Raises `KeyNotInForce` if this controller may sign nothing now, `WrongState` if the signing key changes with
-        this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES`.
+        this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES` or nested too deeply.
         """
         if self.signing_blocked:
             raise key_not_in_force(self.signing_blocked)
@@ -281,6 +283,11 @@ class Proposal:
                 f"the {aspect} of {subject} is {len(raw)} bytes as an event; at most {MAX_EVENT_BYTES} are allowed: "
                 "keep blobs outside (content-addressed), or split them"
             )
+        try:
+            event_pb2.Event.FromString(raw)
+        except DecodeError as error:
+            # Protobuf limits the depth only when it parses. No replica could apply or replay this event.
+            raise InvalidWrite(f"the {aspect} of {subject} is nested too deeply") from error
         write = as_write(
             (
                 self._origin,

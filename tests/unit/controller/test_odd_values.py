@@ -15,7 +15,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from controller.app import running
 from controller.config.file import load_config
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import DROPPED_REPORTS
+from federation.errors import InvalidWrite
+from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS
 from federation.events.codec import aspect_named
 from federation.events.invalid_values import (
     MAX_DURATION_SECONDS,
@@ -46,6 +47,7 @@ class Odd(NamedTuple):
 ODD = {
     "late": Odd(10**12, 2**62, math.nan, 999),
     "early": Odd(-(10**12), -(2**62), -math.inf, -1),
+    # The deepest configuration that an event can hold.
     "deep": Odd(1, 1, 1.0, 3, levels=32),
     # These are valid, but at the edge.
     "last": Odd(MAX_SECONDS, MAX_DURATION_SECONDS, 1e308, 255),
@@ -137,6 +139,16 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
     assert broken == {}
 
 
+async def test_a_value_that_is_too_deep_for_an_event_is_rejected(
+    served: tuple[Operated, Console],
+) -> None:
+    operated, _ = served
+    report = fill(node_pb2.ActualState(), ODD["deep"]._replace(levels=33))
+    with pytest.raises(InvalidWrite, match="nested too deeply"):
+        await operated.write("nodes/odd", ACTUAL_STATE, report)
+    await operated.done("label", "node", "odd", "still=writable")
+
+
 async def test_operators_see_how_many_reports_were_dropped(
     served: tuple[Operated, Console],
 ) -> None:
@@ -151,6 +163,18 @@ async def test_operators_see_how_many_reports_were_dropped(
         items = ""
         while "7 dropped over its budget" not in items:
             items = (await operated.run("get", "attention", "-o", "json")).out
+
+
+@pytest.mark.parametrize(
+    ("unknown", "is_kept"),
+    [(b"\xa0\x06\x01", True), (b"\xa3\x06\xa4\x06", False), (b"\x10\x01", False)],
+    ids=["field of a later release", "group", "wrong wire type"],
+)
+def test_only_well_formed_unknown_fields_are_kept(unknown: bytes, is_kept: bool) -> None:
+    spec = policy_pb2.PolicySpec()
+    spec.components["app"].MergeFromString(unknown)
+    assert remove_invalid(spec) != is_kept
+    assert spec.components["app"].SerializeToString() == (unknown if is_kept else b"")
 
 
 def test_valid_values_of_every_kind_of_event_stay() -> None:
