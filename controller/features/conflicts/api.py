@@ -10,6 +10,7 @@ from google.protobuf import json_format
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare, resource_obstacle
+from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import id_in_name
@@ -27,7 +28,7 @@ from controller.rpc.template_checks import check_templates
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import AUTHORITY, CONFLICT, PLACEMENT
+from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, NODE_SPEC, PLACEMENT
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -126,7 +127,7 @@ class ConflictService(Part):
             body = restored.body()
             if key.aspect == PLACEMENT:  # Nodes refuse frames of an earlier epoch.
                 body.epoch = max(each.body_as(PLACEMENT).epoch for each in values) + 1
-            context.write(*key, body)
+            _write_resolution(context, key, body)
 
         return await write(
             self._replica,
@@ -161,7 +162,7 @@ class ConflictService(Part):
                     domain=key.domain,
                     next_step=f"choose one of the values in `souverixctl describe conflict {conflict_id}`",
                 )
-            context.write(*key, merged)
+            _write_resolution(context, key, merged)
 
         def show(facts: Facts, reply: conflict_pb2.MergeConflictResponse) -> None:
             reply.conflict.CopyFrom(conflict_message(self._state, conflict_id))
@@ -204,6 +205,17 @@ class ConflictService(Part):
         if entry is None:
             raise NotFound(f"{name} is not recorded here", subject=name)
         return conflict_id, entry[0]
+
+
+def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
+    """Drafts the value that resolves a conflict, with new pins if it changes which policies select a node."""
+    if key.aspect in (NODE_SPEC, DESIRED_STATE):
+        with reassigning(
+            context.proposal, key.domain, key.subject, context.principal, context.unconfirmed
+        ):
+            context.write(*key, body)
+    else:
+        context.write(*key, body)
 
 
 def _covered_by(replica: Replica, request: Any) -> Callable[[str], bool]:

@@ -6,8 +6,11 @@ Which writes are late, and how they are carried over, is decided in `federation/
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 
+from controller.fleet.assignment.membership import reassigning
+from controller.fleet.facts import home_of
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.state.state import Applied
 from federation.writes.placement import (
@@ -51,7 +54,9 @@ class WritesAfterMoves(Reconciler[str]):
         return partial(self._carry, subject=key) if can_carry else RETRY_S
 
     def _carry(self, proposal: Proposal, subject: str) -> None:
-        carried = carry_late_writes(proposal, subject)
+        home = home_of(proposal, subject)
+        with reassigning(proposal, home.domain, subject, self.principal) if home else nullcontext():
+            carried = carry_late_writes(proposal, subject)
         if carried:
             record = audit_pb2.AuditRecord(
                 action="node.late_writes_carried",

@@ -36,11 +36,18 @@ def reassigning(
     selection = {policy: _selection(old, policy, old) for policy in assignments.staged}
     yield
     node = assignments.of(subject)
-    changed = [p for p in assignments.staged if is_new or _selection(node, p, old) != selection[p]]
+    drafted = deepcopy(node.record)
+
+    def needs_stable(policy: str) -> bool:
+        if node.pinned(policy) != old.pinned(policy):  # A late write has brought its own pin.
+            return _is_unapproved(node, policy)
+        return is_new or _selection(node, policy, old) != selection[policy]
+
+    changed = list(filter(needs_stable, assignments.staged))
     left = set() if is_new else _declared_components(old, changed)
     pin_stable(node, changed)
     _add_pending(node, left | _declared_components(node, changed))
-    if node.record != old.record:
+    if node.record != drafted and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
 
 
@@ -110,7 +117,7 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
 
 
 def _is_unapproved(node: AssignedNode, policy: str) -> bool:
-    revision = node.assignments.revision(policy, node.record.pins[policy])
+    revision = node.assignments.revision(policy, node.record.pins.get(policy, ""))
     return revision is not None and not revision.is_approved
 
 
