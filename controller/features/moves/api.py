@@ -9,7 +9,7 @@ from controller.auth.caller import Caller
 from controller.auth.client_identity import published_authorities
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
-from controller.features.moves.effects import NodeChange, NodeChanges, effects
+from controller.features.moves.effects import NodeChange, NodeChanges, effects, released_policies
 from controller.features.moves.obstacles import (
     MAX_NAMED,
     left_behind,
@@ -269,6 +269,11 @@ class MoveMethods(Part):
             yield (
                 f"versions of nodes would change, for which {demanding} requires approval: give the nodes "
                 "versions that do not depend on the parent first"
+            )
+        if released := released_policies(state, move):
+            yield (
+                f"{move.source} would leave an approval requirement, which would release the unapproved changes of "
+                f"{', '.join(released)}: approve them, or undo them and approve that"
             )
         if self._replica.credentials is not None and not published_authorities(state, move.source):
             yield f"{move.source} has no registered CA: add it with `souverixctl federation register-child --ca-cert`"

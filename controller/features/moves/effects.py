@@ -13,8 +13,10 @@ from controller.fleet.desired.effective import (
     effective_state,
     policies_along,
 )
+from controller.fleet.domain_rules import demanding_approval, path_to
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import Facts, exists, some_of
+from controller.fleet.revisions.history import histories_along
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import State
 from souverix.formatting import counted
@@ -45,6 +47,19 @@ class NodeChange(NamedTuple):
     field: str
     #: Both values, if they are short. Empty: they are documents.
     values: str
+
+
+def released_policies(state: State, move: DomainMove) -> list[str]:
+    """Returns the policies ("domain/id") that await approval in the source, if the move ends its requirement."""
+    kept = [*path_to(state, move.ancestor), move.source]
+    departed = [each for each in path_to(state, move.source) if each not in kept]
+    if not demanding_approval(state, departed):
+        return []
+    return [
+        f"{each.owner}/{each.policy}"
+        for each in histories_along(state, move.source)
+        if each.owner in kept and each.awaits_approval
+    ]
 
 
 class NodeChanges:

@@ -47,7 +47,7 @@ def _state_of(
 ) -> tuple[policy_pb2.RevisionState, str]:
     if revision.is_aborted:
         return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
-    if revision is history.latest and not revision.is_approved:
+    if revision in (history.latest, history.current) and not revision.is_approved:
         return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(facts, history)
     if revision is history.stable:
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""

@@ -44,6 +44,13 @@ class Rollout:
     history: PolicyHistory | None = field(default=None, compare=False)
     job: jobs.Job | None = field(default=None, compare=False)
 
+    @property
+    def is_approved(self) -> bool:
+        """Whether the job or the target revision may proceed. A later edit can still be `unapproved`."""
+        if self.history is None:
+            return not self.unapproved
+        return self.history.target is None or self.history.target.is_approved
+
     def is_counted_in(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
         return bool(record.holder) and (record.revision, record.target) == (

@@ -269,12 +269,7 @@ def _lead(
         run.canaries.extend(before.canaries)
     if rollout.is_stable or rollout.skips_waves:
         run.released_waves = len(run.waves)
-    is_held = (
-        is_stopping
-        or rollout.is_paused
-        or around.changed_release
-        or (rollout.job and rollout.unapproved)
-    )
+    is_held = is_stopping or rollout.is_paused or around.changed_release or not rollout.is_approved
     promotes = not (is_held or rollout.is_stable) and advance(run, rollout)
     set_state(run, rollout, around.obstacle)
     if around.changed_release and run.state == rollout_pb2.ROLLOUT_STATE_RUNNING:

@@ -364,4 +364,7 @@ def _overriding_source(effective: EffectiveState, policy: str) -> str:
 
 
 def _not_received(policy: str, revision: str) -> str:
-    return f"this controller has not received revision {revision} of {policy}"
+    return (
+        f"this controller has not received revision {revision} of {policy}; if it was lost in a restore or a "
+        f"revocation, edit or retry the policy until it has revision number {generation_of(revision)}"
+    )

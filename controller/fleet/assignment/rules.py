@@ -10,16 +10,17 @@ def choose(history: PolicyHistory, pinned: str, *, is_wave_open: bool, needs_rep
 
     The first matching rule applies:
 
-    1. The node gets the target if the target is not paused and the node's wave is open. All waves of a stable revision
-       are open. A node that `needs_repair` is down and holds this policy's slot. It does not wait for its wave,
-       because the canary may need that slot.
+    1. The node gets the target if the target is neither paused nor suspended, and the node's wave is open. All waves of
+       a stable revision are open. A node that `needs_repair` is down and holds this policy's slot. It does not wait for
+       its wave, because the canary may need that slot.
     2. The node gets the stable revision if its `pinned` revision was aborted.
     3. The node keeps its revision.
     """
     target = history.target
     if target is None:
         return ""
-    if not target.is_paused and (is_wave_open or target.is_stable or needs_repair):
+    is_held = target.is_paused or target.is_suspended
+    if not is_held and (is_wave_open or target.is_stable or needs_repair):
         return target.id
     own = history.find(pinned)
     if own is not None and own.is_aborted:

@@ -1,7 +1,7 @@
 """Reads the revisions of a policy, and decides which of them apply in a domain.
 
 - The *latest* revision is the policy as written.
-- The *current* revision is the newest approved one. It defines the desired state.
+- The *current* revision is the newest approved or suspended one. It defines the desired state.
 - The *stable* revision is the newest approved one that has passed all waves. An unstaged revision has no waves.
 - The *target* is the current revision, or the stable one if the current one was aborted.
 - The *baseline* is the newest approved unstaged revision. Nodes hold it without a pin.
@@ -69,7 +69,7 @@ class Revision:
     marks: Marks
     #: Whether the revision lost a conflict.
     is_loser: bool
-    #: Since when the domain has required approval. None if it does not.
+    #: Since when the domain has required approval of such a revision. None if it does not.
     required_since_ms: int | None
 
     @property
@@ -134,6 +134,16 @@ class Revision:
         return self.stable_ms is not None and self.stable_ms < self.required_since_ms
 
     @property
+    def is_suspended(self) -> bool:
+        """Whether the domain started to require approval during the revision's rollout.
+
+        Nodes that have the revision keep it, and no other node gets it until it is approved.
+        """
+        if self.is_approved or self.record.needs_approval or self.required_since_ms is None:
+            return False
+        return self.time_ms < self.required_since_ms
+
+    @property
     def is_stable(self) -> bool:
         """Whether the revision is approved and has passed all waves."""
         return self.is_approved and self.stable_ms is not None
@@ -191,7 +201,7 @@ class PolicyHistory:
 
     @cached_property
     def current(self) -> Revision | None:
-        """The newest approved revision."""
+        """The newest revision that is approved or suspended."""
         return next(self._eligible(), None)
 
     @cached_property
@@ -269,14 +279,14 @@ class PolicyHistory:
         return self._specs[revision.id]
 
     def _eligible(self) -> Iterator[Revision]:
-        """Yields the revisions that nodes may get, newest first.
+        """Yields the revisions that nodes may run, newest first.
 
         A conflict loser counts as an earlier edit, because nodes may already run it. The exception is an unstaged edit
         from upstream: it had not reached the nodes, and would now reach them all at once although it lost.
         """
         for each in self.revisions:
             is_discarded = each.is_loser and each.record.is_from_upstream and not each.is_staged
-            if each.is_approved and not is_discarded:
+            if (each.is_approved or each.is_suspended) and not is_discarded:
                 yield each
 
 
@@ -381,12 +391,14 @@ def _revisions(
     ids: Iterable[str],
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
-    since_ms, lost = required_since_ms(facts, domain), set(losers)
+    since_ms, lost = {each: required_since_ms(facts, each) for each in (owner, domain)}, set(losers)
     for each in ids:
         rollout = RolloutId(owner, policy, each)
         if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            marks = marks_of(facts, rollout, domain)
-            yield Revision(*rollout, write.body(), marks, each in lost, since_ms)
+            record, marks = write.body(), marks_of(facts, rollout, domain)
+            # A downstream domain must not be able to hold back an enforced policy.
+            requiring = owner if record.spec.enforced else domain
+            yield Revision(*rollout, record, marks, each in lost, since_ms[requiring])
 
 
 def _merged_index(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

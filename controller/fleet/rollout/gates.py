@@ -26,7 +26,12 @@ def levels_for(facts: Facts, revision: Revision, domain: str) -> list[Level]:
         levels = levels_above(facts, domain)
     else:
         levels = freezes_above(facts, domain, revision.emergency.domain)
-    if obstacle := why_changed(facts, revision) or why_missing(facts, revision, domain):
+    suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
+    if (
+        obstacle := suspended
+        or why_changed(facts, revision)
+        or why_missing(facts, revision, domain)
+    ):
         name = resource_name(revision.owner, f"policies/{revision.policy}")
         levels.append(Level(name, node_pb2.Constraints(), obstacle=obstacle))
     return levels

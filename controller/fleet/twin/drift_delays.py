@@ -68,6 +68,8 @@ def _why_behind(
     facts, domain = node.facts, node.domain
     if revision.is_aborted:
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
+    if revision.is_suspended:
+        return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
     if revision.is_paused or why_changed(facts, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     obstacle = node.why_blocked(policy, revision.id)
@@ -88,7 +90,12 @@ def _why_behind(
 def _approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
     for policy, history in node.assignments.histories.items():
         latest = history.latest
-        if latest is not None and not latest.is_approved and not node.holds(policy, latest.id):
+        if (
+            latest is not None
+            and latest is not history.current
+            and not latest.is_approved
+            and not node.holds(policy, latest.id)
+        ):
             yield _delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
 
 

@@ -76,7 +76,8 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
         return
     for history in histories_along(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
-            if revision.is_under_review and any(
+            is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
+            if is_protected and any(
                 covers(new, component.target_version, name)
                 and revision.record.release_digests.get(name) != new.digest
                 for name, component in revision.spec.components.items()

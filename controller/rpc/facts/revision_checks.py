@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.facts import resource_name, timestamp
-from controller.fleet.revisions.approvals import related_domains
+from controller.fleet.revisions.approvals import related_domains, required_since_ms
 from controller.fleet.revisions.edits import draft_revision
 from controller.fleet.revisions.history import PolicyHistory, histories_in, history_of
 from controller.fleet.revisions.marks import overridden
@@ -38,20 +38,25 @@ def record_revision(change: FactChange[policy_pb2.PolicySpec]) -> None:
 
 
 def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
-    """Records when a domain starts to require approval: after every stable revision, whatever the clocks say."""
+    """Records when a domain starts to require approval: after every edit and promotion, whatever the clocks say.
+
+    A domain already under an ancestor's requirement inherits its start, so that no waiting revision is exempted.
+    """
     was_required = change.old is not None and change.old.requires_approval
     if was_required or change.new is None or not change.new.requires_approval:
         return
     facts, (domain, subject, _) = change.before, change.key
     is_new = domain not in change.after.state.authority.records
-    stable_times_ms = (
-        revision.stable_ms + 1
-        for owner in related_domains(facts, change.new.parent if is_new else domain)
+    known_domain = change.new.parent if is_new else domain
+    times_ms = (
+        max(revision.time_ms, revision.stable_ms or 0) + 1
+        for owner in related_domains(facts, known_domain)
         for history in histories_in(facts, owner)
         for revision in history.revisions
-        if revision.stable_ms is not None
     )
-    start_time = timestamp(max([change.after.wall_ms, *stable_times_ms]))
+    start_time = timestamp(
+        required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
+    )
     change.context.write(
         domain, subject, APPROVAL_REQUIREMENT, APPROVAL_REQUIREMENT.message(start_time=start_time)
     )

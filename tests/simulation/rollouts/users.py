@@ -244,7 +244,10 @@ class Users:
         edits = self._rollouts.edits.setdefault(policy, {})
         if latest is None or latest.id in edits:
             return
-        edits[latest.id] = Edit(spec, self._world.now_ms, set(self.approval_domains))
+        requiring = set(self.approval_domains)
+        if spec is not None and spec.enforced:
+            requiring &= set(proposal.state.authority.path_of(policy.owner) or ())
+        edits[latest.id] = Edit(spec, self._world.now_ms, requiring)
         self._fleet.history.figures.rollouts += latest.is_staged
         if not latest.is_staged:
             self.unstaged_components.update(*(spec_of(each.spec) for each in edits.values()))

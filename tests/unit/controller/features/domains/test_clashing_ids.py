@@ -162,6 +162,21 @@ async def test_no_policy_of_the_zone_takes_the_loser_out_of_an_enforced_one(tree
     assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
+async def test_no_policy_of_the_zone_hides_an_enforced_one_that_the_loser_names(tree: Tree) -> None:
+    await hand_to_root(tree)
+    await enforce(tree["global"], "global")
+    naming = node_pb2.UpdateNodeRequest(
+        node={"name": GATEWAY, "desired_state": {"policy": "pin"}},
+        update_mask={"paths": ["desired_state.policy"]},
+    )
+    await tree[OURS].stub.UpdateNode(naming, **ALICE)
+    await tree["global"].replica.nodes.caught_up()
+    spec = policy_pb2.PolicySpec(components=app("mine"))
+    request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="pin", spec=spec)
+    _, _, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    assert LEAVING in message
+
+
 async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_request(
     tree: Tree,
 ) -> None:

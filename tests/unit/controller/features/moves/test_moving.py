@@ -187,6 +187,18 @@ async def test_policies_keep_their_revisions_under_a_parent_that_requires_approv
     assert policy.stable_revision == created.policy.latest_revision
 
 
+@pytest.mark.parametrize("owner", ["zone", "global"])
+async def test_a_move_does_not_release_revisions_that_await_approval(
+    tree: Tree, owner: str
+) -> None:
+    root, domain = tree["global"], {"name": "domains/a", "spec": {"requires_approval": True}}
+    await call(tree["a"], "UpdateDomain", domain=domain, durable_at="global")
+    await root.clock.advance(seconds=1)
+    await call(root, "StartMove", validate_only=True, **MOVE)
+    await tree[owner].create_policy(owner, "waiting", durable_at="global")
+    assert f"unapproved changes of {owner}/waiting" in await refusal(root, "StartMove", **MOVE)
+
+
 async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     assert "a controller above both" in await refusal(tree["a"], "StartMove", **MOVE)

@@ -237,6 +237,39 @@ async def test_a_downstream_requirement_raises_an_attention_item(
     await until(is_raised)
 
 
+@pytest.mark.parametrize(("domain", "version"), [("zone", "2.0"), ("global", "")])
+async def test_an_enforced_policy_waits_only_for_the_requirements_of_its_own_domain(
+    served: Controller, domain: str, version: str
+) -> None:
+    await set_domain(served, domain, requires_approval=True)
+    await start(served, ADMIN, UPSTREAM, enforced=True, strategy=None)
+    assert version_of(served, "n1") == version
+
+
+async def test_lifting_one_of_two_requirements_releases_no_revision(served: Controller) -> None:
+    await set_domain(served, "region", requires_approval=True)
+    await start(served, strategy=None)
+    await set_domain(served, "zone", requires_approval=True)
+    await set_domain(served, "region", requires_approval=False)
+    assert not version_of(served, "n1")
+
+
+async def test_a_suspended_first_revision_keeps_its_nodes_until_an_abort(
+    served: Controller,
+) -> None:
+    def versions() -> set[str]:
+        return {version_of(served, "n1"), version_of(served, "n2")}
+
+    await start(served, components=app("1.0"), strategy=None)
+    await edit(served, components=app("2.0"), strategy={"max_unavailable": 1})
+    await until(lambda: "2.0" in versions())
+    await set_domain(served, "region", requires_approval=True)
+    await until_shown(served, waits)
+    assert versions() == {"1.0", "2.0"}
+    await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE)
+    await until(lambda: versions() == {"1.0"})
+
+
 async def test_a_job_with_a_version_waits_for_a_required_approval(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=True)
     await start_job(

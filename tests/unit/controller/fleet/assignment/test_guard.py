@@ -49,6 +49,19 @@ def test_no_source_crosses_no_way_back_and_other_components_proceed(
     assert "new schema" in site.node.rendered.guarded["sip"]
 
 
+def test_without_drift_correction_a_retry_delivers_what_the_guard_has_released() -> None:
+    site = corrected(V2)
+    site.configure()
+    site.edit(V1)
+    assert site.step() is Started.PINNED
+    artifact = ARTIFACT.require(site.root.state, "a", "artifacts/sip")
+    artifact.ClearField("no_way_back")
+    site.write(ARTIFACT, artifact, "artifacts/sip")
+    assert not site.delivered(), "the downgrade has had no canary"
+    site.control("RETRY")
+    assert (site.step(), site.delivered()) == (Started.TOOK_SLOT, V1)
+
+
 def test_other_downgrades_are_delivered() -> None:
     site = corrected(V3)
     site.edit(V2)
