@@ -137,7 +137,8 @@ async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
         return effective_state(served.replica.state, "zone", "nodes/n1").desired.components
 
     await create_policy(served, "zone", "new", components=app("3.0"))
-    await create_policy(served, "global", "fix", components=app("4.0"), enforced=True)
+    await create_policy(served, "region", "fix", components=app("4.0"), enforced=True)
+    await create_policy(served, "global", "db", components={"db": {"target_version": "1.0"}})
     await set_policy(served, "lab", tags=[])
     await set_policy(served, "all", components=app("1.0", {"x": 1}))
     assert desired() == app("1.0")
