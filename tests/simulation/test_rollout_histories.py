@@ -8,7 +8,11 @@ from typing import Any
 import pytest
 
 from controller.features.rollouts.counts import NODE_STATES, total
+from controller.features.rollouts.rollout import record_of
 from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.rollout.runs import Run
+from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.identifiers import Key
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -333,3 +337,53 @@ def test_a_rollout_that_exceeds_its_reduced_budget_says_why_it_waits(story: Stor
     story.users.strategies[TRIAL.name].max_unavailable = 1
     story.roll_out(TRIAL, {}, staged=True)
     assert "nodes that are down hold all slots" in AtRest(story).statuses[TRIAL.name].reason
+
+
+def test_a_zone_rolls_back_without_its_master_of_record(story: Story) -> None:
+    """Only a master-of-record follows steps and applies `onFailure`."""
+    story.users.strategies[SIP.name] = strategy(on_failure="abort")
+    story.a.set_online(False)
+    story.b.set_online(False)
+    story.settle()
+    story.users.edit(SIP, {"sip.version": CRASHES}, staged=True)
+    story.run_until(lambda: story.c.update)
+    story.partition(C)
+    story.settle()
+    assert restarts(story.c) == [1, CRASHES, 1]
+    story.reconnect()
+    status = AtRest(story).statuses[SIP.name]
+    assert (status.state, status.used) == (rollout_pb2.ROLLOUT_STATE_ABORTED, 0)
+    assert restarts(story.c) == [1, CRASHES, 1]
+
+
+@pytest.mark.parametrize(("version", "is_pinned"), [(1, True), (2, False)])
+def test_a_zone_without_its_master_of_record_takes_only_steps_without_a_slot(
+    story: Story, version: int, is_pinned: bool
+) -> None:
+    """Only a master-of-record takes steps, and it spends slots on nodes that it cannot reach."""
+    story.users.strategies[TRIAL.name] = strategy()
+    story.partition(C)
+    story.settle()
+    story.roll_out(TRIAL, {"sip.version": version}, priority=1)
+    story.exchange_bundles()
+    story.settle()
+    write = story.replica(C).state.winner(Key(C, story.c.subject, NODE_ASSIGNMENT))
+    assert write is not None
+    assert (TRIAL.name in write.body().pins, write.unconfirmed) == (is_pinned, is_pinned)
+    assert story.running() == [version, version, 1]
+    story.reconnect()
+    AtRest(story).check_finished()
+
+
+def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story) -> None:
+    """A master-of-record follows nodes that it cannot see."""
+    story.users.strategies[SITE.name] = strategy()
+    story.users.strategies[SITE.name].soak_time.FromSeconds(5)
+    story.users.edit(SITE, {"sip.version": 2})
+    root = story.replica().state
+    story.run_until(lambda: total(record_of(root, Run(C, C, SITE.subject), C).waves, "soaking"))
+    story.partition(C)
+    story.settle()
+    assert story.history(SITE).stable is None
+    story.reconnect()
+    AtRest(story).check_finished()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from controller.features.rollouts import states as rollouts
 from controller.features.rotation import phases as rotation
 from controller.fleet.assignment import states as steps
 from controller.fleet.attestation import states
@@ -21,6 +22,7 @@ from souverix.node.link import link_states
 from souverix.node.storage import ledger
 from souverix.node.updates import states as updates
 from souverix.state_machine import Transitions
+from souverix.v1.rollout_pb2 import RolloutState
 
 HEAD = """\
 # State machines
@@ -150,6 +152,7 @@ def machines() -> list[Machine]:
             "The state of one step, as the node's controller observes it.",
             steps.State.UPDATING,
             steps.TRANSITIONS,
+            _rollout_rules(),
         ),
     ]
 
@@ -179,6 +182,22 @@ def _section(machine: Machine) -> Iterator[str]:
         yield f"| {before.name} | {_label(trigger)} | {transition.to.name} | {transition.description} |"
     yield ""
     yield from machine.more
+
+
+def _rollout_rules() -> list[str]:
+    return [
+        "## Rollout",
+        "",
+        "The first matching row decides the state. The table is in `controller/features/rollouts/states.py`.",
+        "",
+        "| condition | state |",
+        "|---|---|",
+        *(
+            f"| {rule.description} | {RolloutState.Name(rule.state).removeprefix('ROLLOUT_STATE_')} |"
+            for rule in rollouts.RULES
+        ),
+        "",
+    ]
 
 
 def _frames_in_place() -> list[str]:

@@ -42,6 +42,8 @@ class PeerLinkRecorder:
         self._of_domain = {own.domain: own for own in connectivity.domains}
         #: The inherited record from which each peer's state was last loaded.
         self._loaded: dict[str, Dot | None] = {}
+        #: For each peer with a session: since when it has been in sync.
+        self._sessions: dict[str, float | None] = {}
 
     async def run(self, journal: Journal) -> None:
         """Records changes until cancelled. The records of an earlier leader stay valid until a change is found."""
@@ -49,6 +51,7 @@ class PeerLinkRecorder:
         self._links.schedules.next_syncs.clear()
         while True:
             self._links.schedules.synced.clear()
+            self._announce_sessions()
             now_s = time.monotonic()
             changes = [
                 (hop, change)
@@ -59,6 +62,13 @@ class PeerLinkRecorder:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
+
+    def _announce_sessions(self) -> None:
+        sessions = {peer: self._links.in_sync_since_s(peer) for peer in self._links.syncing()}
+        if sessions != self._sessions:
+            self._sessions = sessions
+            for listener in self._replica.session_listeners:
+                listener()
 
     def _hops(self) -> Iterator[Hop]:
         """Yields all links: to the configured parent, and to children that are known or have connected."""

@@ -17,6 +17,7 @@ from controller.features.rollouts.accounts import has_slots
 from controller.features.rollouts.counts import Counts, added_up
 from controller.features.rollouts.nodes import OwnNodes, RolloutNodes, Selection, Start
 from controller.features.rollouts.progress import set_state
+from controller.features.rollouts.roles import Roles
 from controller.features.rollouts.rollout import (
     Rollout,
     record_of,
@@ -26,14 +27,16 @@ from controller.features.rollouts.rollout import (
 )
 from controller.features.rollouts.run import (
     NextRun,
+    Stop,
     Surroundings,
     holder_of,
     next_run,
     surroundings_of,
 )
 from controller.features.rollouts.starting import start_job_steps, start_policy_steps
+from controller.features.rollouts.states import Situation, state_in
 from controller.features.rollouts.waves import Rows, is_reachable
-from controller.fleet.facts import set_time
+from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
 from controller.fleet.rollout.runs import Run, run_of, runs_in
 from controller.fleet.twin.measurements import Change
@@ -73,6 +76,8 @@ class Decision(NamedTuple):
     starts: Sequence[Start] = ()
     #: When to decide again even if nothing happens, in milliseconds since the epoch.
     deadline_ms: int | None = None
+    #: Whether the controller stands in for the master-of-record.
+    unconfirmed: bool = False
 
     @property
     def has_writes(self) -> bool:
@@ -89,18 +94,20 @@ class _Active(NamedTuple):
 
 
 class Engine:
-    """Drives the rollouts in the domains of which `controller` is master-of-record, for one leadership term."""
+    """Drives the rollouts of `controller` for one leadership term. The caller keeps `roles` up to date."""
 
     def __init__(self, state: State, controller: str, live: LiveColumns) -> None:
         self._state, self._controller, self._live = state, controller, live
+        self.roles = Roles(state, controller)
         self._active: dict[str, dict[Run, _Active]] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
         self._changed: set[str] | None = None
 
     def runs(self) -> list[Run]:
-        """Returns the runs of all domains of this controller."""
-        domains = filter(self._decides, self._state.authority.records)
-        return [run for domain in domains for run in runs_in(self._state, domain)]
+        """Returns all runs that this controller drives or was driving. Decide them again when the roles change."""
+        self._changed = None
+        domains = filter(self.roles.drives, self._state.authority.records)
+        return [run for each in domains for run in runs_in(self._state, each)] + self._all_active()
 
     def active_in(self, domain: str) -> list[Run]:
         """Returns a domain's unfinished runs. Decide them again when a child connects or disconnects."""
@@ -109,8 +116,7 @@ class Engine:
     def note(self, applied: Applied) -> list[Run]:
         """Returns the runs that a commit affects."""
         if applied.authority_changed or applied.of(*_DOMAIN_ASPECTS):
-            self._changed = None
-            return [*self.runs(), *self._all_active()]
+            return self.runs()
         runs = [run for key in applied.except_nodes() for run in self._runs_reading(key)]
         domains: dict[str, None] = {}
         for domain, subject, _ in applied.of(*_NODE_ASPECTS):
@@ -133,7 +139,7 @@ class Engine:
             runs += [
                 run for run, each in self._active.get(domain, {}).items() if change & each.wakes_on
             ]
-            if standings_code and change is not Change.MEASUREMENTS and self._decides(domain):
+            if standings_code and change is not Change.MEASUREMENTS and self.roles.drives(domain):
                 behind = policies_behind(columns.values["standings"].values[standings_code])
                 runs += [Run(domain, *each) for each in behind]
         return runs
@@ -165,9 +171,10 @@ class Engine:
         if rollout is None:
             return None
         before = record_of(state, run, run.domain)
-        holder = holder_of(before, state, run.domain, origin)
+        stands_in = self.roles.stands_in(run.domain)
+        holder = before.holder if stands_in else holder_of(before, state, run.domain, origin)
         if rollout.job and now_ms >= rollout.job.expire_ms:
-            return _expire(rollout, before, holder) if run.is_owner else None
+            return _expire(rollout, before, holder) if run.is_owner and not stands_in else None
         nodes = active.nodes if active else None
         if (
             nodes is None
@@ -180,6 +187,8 @@ class Engine:
         own = self._with_silent_children(
             selection.summary(nodes.wave_count), rollout, around, selection.snapshot
         )
+        if not (can_deliver := self.roles.can_deliver(run.domain)):
+            own = own._replace(demand=0)
 
         # A child's stop takes effect here in the same commit as the counts that caused it.
         adopts = rollout.id is not None and marks.adopted(state, rollout.id, run.domain) is not None
@@ -190,8 +199,11 @@ class Engine:
             self._active.setdefault(run.domain, {})[run] = _Active(
                 nodes, _wakes_on(rollout, selection)
             )
+        starts = selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
+        if stands_in:
+            update, starts = self._as_stand_in(rollout, before, update.stop, selection)
         if adopts or update.stop:
-            return Decision(rollout, update)
+            return Decision(rollout, update, unconfirmed=stands_in)
         deadlines_ms = (
             nodes.deadline_ms(selection),
             rollout.job.expire_ms if rollout.job else None,
@@ -199,59 +211,76 @@ class Engine:
         return Decision(
             rollout,
             update if update.record != before or update.promotes else None,
-            selection.starts(update.slots, is_covered=update.is_covered),
+            starts,
             min(filter(None, deadlines_ms), default=None),
+            stands_in,
         )
 
     def write(self, proposal: Proposal, decision: Decision) -> Decision | None:
         """Drafts a decision, and returns what is left for the next commit. Decide the run again afterwards."""
-        rollout, starts = decision.rollout, decision.starts
-        # A draft can wait, for example for disk space, and the authority or the policy can change meanwhile.
-        if not self._decides(rollout.run.domain) or rollout_of(proposal, rollout.run) != rollout:
+        rollout, update, starts, _, unconfirmed = decision
+        run, roles = rollout.run, self.roles
+        # A draft can wait, for example for disk space, and the role or the policy can change meanwhile.
+        has_role = roles.drives(run.domain) and roles.stands_in(run.domain) == unconfirmed
+        if not has_role or rollout_of(proposal, run) != rollout:
             return None
-        if decision.update is not None:
-            self._write_update(proposal, rollout, decision.update)
-        if starts and rollout.job:
+        if update is not None:
+            self._write_update(proposal, rollout, update, unconfirmed=unconfirmed)
+        if not starts:
+            return None
+        if rollout.job:
             start_job_steps(proposal, rollout, rollout.job, starts, self._controller)
-        elif starts and (rest := start_policy_steps(proposal, rollout, starts, self._controller)):
-            return Decision(rollout, starts=rest)
-        return None
+            return None
+        rest = start_policy_steps(
+            proposal, rollout, starts, self._controller, unconfirmed=unconfirmed
+        )
+        return decision._replace(update=None, starts=rest) if rest else None
 
-    def _write_update(self, proposal: Proposal, rollout: Rollout, update: NextRun) -> None:
+    def _as_stand_in(
+        self, rollout: Rollout, before: RolloutRun, stop: Stop | None, selection: Selection
+    ) -> tuple[NextRun, list[Start]]:
+        """Returns what may be done without the master-of-record: a stop, and the steps that spend no slot."""
+        # The record does not change, so only the marks show whether these failures were already handled.
+        if stop and not self._stopped(self._state, rollout, stop, selection.snapshot.now_ms):
+            stop = None
+        starts = selection.starts_without_budget(may_pin=self.roles.may_operate_isolated())
+        return NextRun(before, stop=stop), starts
+
+    def _stopped(
+        self, facts: Facts, rollout: Rollout, stop: Stop, now_ms: int
+    ) -> marks.Draft | None:
+        if rollout.id is None:
+            return None
+        domain, principal = rollout.run.domain, f"controller:{self._controller}"
+        return marks.stopped(
+            facts, rollout.id, domain, **stop._asdict(), principal=principal, now_ms=now_ms
+        )
+
+    def _write_update(
+        self, proposal: Proposal, rollout: Rollout, update: NextRun, *, unconfirmed: bool
+    ) -> None:
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
 
         def write_marks(draft: marks.Draft | None) -> None:
             if draft is not None:
-                proposal.write(*draft[0], draft[1], principal=principal)
+                proposal.write(*draft[0], draft[1], principal=principal, unconfirmed=unconfirmed)
 
         if rollout.id is not None:
             if stop := update.stop:
-                write_marks(
-                    marks.stopped(
-                        proposal,
-                        rollout.id,
-                        run.domain,
-                        **stop._asdict(),
-                        principal=principal,
-                        now_ms=now_ms,
-                    )
-                )
+                write_marks(self._stopped(proposal, rollout, stop, now_ms))
             write_marks(adopted := marks.adopted(proposal, rollout.id, run.domain))
             if update.promotes and adopted is None:
                 write_marks(marks.promoted(proposal, rollout.id, now_ms))
             if (stop or adopted) and run.is_owner and (stopped := rollout_of(proposal, run)):
                 state = record.state
-                set_state(record, stopped, "")
+                set_state(record, stopped)
                 if record.state != state:
                     record.ClearField("state_time")
         if record.state and not record.HasField("state_time"):
             set_time(record.state_time, now_ms)
-        if record != record_of(proposal, run, run.domain):
+        if not unconfirmed and record != record_of(proposal, run, run.domain):
             proposal.write(*run.key_in(run.domain), record, principal=principal)
-
-    def _decides(self, domain: str) -> bool:
-        return self._state.authority.is_decided_by(self._controller, domain)
 
     def _all_active(self) -> list[Run]:
         return [run for runs in self._active.values() for run in runs]
@@ -259,7 +288,7 @@ class Engine:
     def _rollout_of(self, run: Run) -> Rollout | None:
         """Returns the rollout of a run that is needed."""
         state = self._state
-        is_own = self._decides(run.domain) and state.authority.is_within(run.domain, run.owner)
+        is_own = self.roles.drives(run.domain) and state.authority.is_within(run.domain, run.owner)
         if not is_own or (rollout := rollout_of(state, run)) is None:
             return None
         own, lead = record_of(state, run, run.domain), record_of(state, run, run.owner)
@@ -289,13 +318,13 @@ class Engine:
                 if run.is_owner
                 else (*parent, run.domain, *tree.children_of(run.domain))
             )
-            return [run._replace(domain=each) for each in readers if self._decides(each)]
+            return [run._replace(domain=each) for each in readers if self.roles.drives(each)]
         if source := source_of(key):
             self._changed = None
             return [
                 source._replace(domain=each)
                 for each in tree.subtree_of(source.owner)
-                if self._decides(each)
+                if self.roles.drives(each)
             ]
         if _is_about_releases(key):
             return self._all_active()
@@ -334,8 +363,8 @@ def _expire(rollout: Rollout, before: RolloutRun, holder: str) -> Decision:
     record.MergeFrom(
         RolloutRun(holder=before.holder or holder, revision=rollout.revision, target=rollout.target)
     )
-    record.state, record.is_stalled = rollout_pb2.ROLLOUT_STATE_EXPIRED, False
-    record.reason = "the deadline passed before all nodes had run the job"
+    record.state, record.reason = state_in(Situation(rollout, is_expired=True))
+    record.is_stalled = False
     record.ClearField("state_time")
     return Decision(rollout, NextRun(record, promotes=True))
 

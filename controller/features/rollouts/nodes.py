@@ -166,6 +166,13 @@ class Selection(NamedTuple):
             *self._first(startable & needs_slot, min(slots, MAX_STARTS)),
         ]
 
+    def starts_without_budget(self, *, may_pin: bool) -> list[Start]:
+        """Returns the rollbacks of nodes that hold a slot and, with `may_pin`, the steps that update no node."""
+        is_free = self.flag("is_rollback") & self.flag("has_slot")
+        if may_pin:
+            is_free |= ~self.flag("needs_update")
+        return self._first(self.startable() & is_free, MAX_STARTS)
+
     def _needs_slot(self) -> Mask:
         return self.flag("needs_update") & ~self.flag("has_slot")
 

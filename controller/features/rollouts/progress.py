@@ -18,6 +18,7 @@ from controller.features.rollouts.counts import (
     total,
 )
 from controller.features.rollouts.rollout import Rollout
+from controller.features.rollouts.states import HELD, Situation, state_in
 from controller.features.rollouts.verdict import name_of, others_in, why_not_next
 from controller.fleet.rollout.strategy import budget_of
 from souverix.formatting import counted
@@ -81,36 +82,23 @@ def is_complete(run: RolloutRun) -> bool:
     return run.is_stable and not total(run.waves, *UNFINISHED)
 
 
-def held_state(rollout: Rollout) -> tuple[rollout_pb2.RolloutState, str] | None:
-    """Returns the state and the reason of a rollout that awaits approval or was stopped, and otherwise None."""
-    if rollout.unapproved and not (rollout.job and rollout.is_aborted):
-        return rollout_pb2.ROLLOUT_STATE_WAITING, rollout.unapproved
-    if rollout.is_aborted:
-        return rollout_pb2.ROLLOUT_STATE_ABORTED, rollout.stop_reason
-    if rollout.is_paused:
-        return rollout_pb2.ROLLOUT_STATE_PAUSED, rollout.stop_reason
-    return None
-
-
-def set_state(run: RolloutRun, rollout: Rollout, obstacle: str) -> None:
-    """Sets the state of the owner's record. `obstacle` says why some nodes are waiting for a user, if any are."""
-    if held := held_state(rollout):
-        run.state, run.reason = held
-        run.is_stalled = bool(run.reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
+def set_state(
+    run: RolloutRun, rollout: Rollout, obstacle: str = "", changed_release: str = ""
+) -> None:
+    """Sets the state of the owner's record, and whether it needs a user. See `Surroundings` for the last parameters."""
+    run.state, reason = state_in(
+        Situation(rollout, is_complete(run) and not obstacle, changed_release=changed_release)
+    )
+    if run.state in HELD:
+        run.reason = reason
+        run.is_stalled = bool(reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
         if rollout.is_aborted and (starved := _why_starved(run, rollout)):
             run.reason, run.is_stalled = f"the rollback cannot continue: {starved}", True
-    elif is_complete(run) and not obstacle:
-        run.state = rollout_pb2.ROLLOUT_STATE_COMPLETED
+    elif run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
         if rollout.job and not total(run.waves, *NODE_STATES):
             run.reason = "no node matched"
-    else:
-        run.state = (
-            rollout_pb2.ROLLOUT_STATE_TAIL
-            if rollout.is_stable
-            else rollout_pb2.ROLLOUT_STATE_RUNNING
-        )
-        if reason := obstacle or _why_starved(run, rollout):
-            run.reason, run.is_stalled = reason, True
+    elif reason := obstacle or _why_starved(run, rollout):
+        run.reason, run.is_stalled = reason, True
 
 
 def _why_starved(run: RolloutRun, rollout: Rollout) -> str:

@@ -10,7 +10,6 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from copy import deepcopy
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -40,9 +39,6 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED
 from souverix.v1 import audit_pb2, rollout_pb2
 
-#: How often a domain with an unfinished rollout checks which children are reachable. No commit announces that.
-LINK_CHECK_S: Final = 2.0
-
 #: The longest wait for a deadline, in case the wall clock is set meanwhile.
 MAX_WAIT_S: Final = 60.0
 
@@ -51,6 +47,9 @@ ROWS_AT_ONCE: Final = 8
 
 #: The queue key for finding the nodes to follow.
 _ALL_NODES: Final = "nodes"
+
+#: The queue key for a change of the links between controllers.
+_LINKS: Final = "links"
 
 #: The aspects of a node that can advance its steps.
 _EVIDENCE: Final = (
@@ -72,15 +71,8 @@ _STEP_INPUTS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class ChildLinks:
-    """The queue key for checking the links to a domain's children."""
-
-    domain: str
-
-
-class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
-    """Reconciles runs, links to children, and nodes ("nodes/{id}") with steps."""
+class RolloutReconciler(Reconciler[Run | str]):
+    """Reconciles runs, and nodes ("nodes/{id}") with steps."""
 
     pause_s = 0.5
     needs_recovery = True
@@ -92,6 +84,7 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         #: The nodes whose assignment a report can change, each with its domain and its outline.
         self._followed: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
+        replica.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
         """See `Reconciler.run`."""
@@ -103,11 +96,14 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         self._engine = Engine(self.state, self.me, self.replica.nodes)
         self._followed.clear()
         self._assignments.clear()
+        self.queue.add(_LINKS)
         self.queue.scan(self._engine.runs)
         self.queue.add(_ALL_NODES)
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
+        if applied.authority_changed or applied.of(aspects.PEER_LINK):
+            self.queue.add(_LINKS)
         self.queue.add_all(self._engine.note(applied))
         if applied.authority_changed or any(map(affects_assignments, applied.except_nodes())):
             self._assignments.clear()
@@ -117,7 +113,7 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         if applied.authority_changed:
             self.queue.add(_ALL_NODES)
         for domain, subject, _ in applied.of(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
-            if self.decides(domain) and self.state.siblings(
+            if self._engine.roles.follows(domain) and self.state.siblings(
                 Key(domain, subject, aspects.NODE_ASSIGNMENT)
             ):
                 self.queue.add(subject)
@@ -133,13 +129,13 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
     def _note_rows(self, rows: Rows, change: Change) -> None:
         self.queue.add_all(self._engine.note_rows(rows, change))
 
-    async def reconcile(self, key: Run | ChildLinks | str) -> Outcome:
+    async def reconcile(self, key: Run | str) -> Outcome:
         """See `Reconciler.reconcile`."""
         if isinstance(key, Run):
             return await self._reconcile_run(key)
-        if isinstance(key, ChildLinks):
-            self._check_links(key.domain)
-            return LINK_CHECK_S if self._engine.active_in(key.domain) else None
+        if key == _LINKS:
+            self._review_links()
+            return None
         if key == _ALL_NODES:
             return self._queue_nodes_with_steps()
         return self._reconcile_node(key)
@@ -154,18 +150,25 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         decision = self._engine.decide(run, origin, wall_clock_ms(), self._check_links(run.domain))
         if decision is None:
             return None
-        if self.state.authority.children_of(run.domain):
-            self.queue.add(ChildLinks(run.domain), LINK_CHECK_S)
         return (
             partial(self._write, decision=decision)
             if decision.has_writes
             else _wait_s(decision.deadline_ms)
         )
 
+    def _review_links(self) -> None:
+        """Queues the work that depends on a controller that has connected or disconnected."""
+        if self._engine.roles.update(freshness_of(self.replica).is_disconnected):
+            self.queue.scan(self._engine.runs)
+            self.queue.add(_ALL_NODES)
+        for domain in filter(self._engine.active_in, self.state.authority.records):
+            self._check_links(domain)
+
     def _check_links(self, domain: str) -> list[str]:
         """Returns a domain's unreachable children, and queues its runs if they have changed."""
-        children = self.state.authority.children_of(domain)
-        unreachable = freshness_of(self.replica).lost(children) if children else []
+        children, freshness = self.state.authority.children_of(domain), freshness_of(self.replica)
+        disconnected = filter(freshness.is_disconnected, children)
+        unreachable = [each for each in disconnected if not freshness.schedules(each)]
         if unreachable != self._unreachable.get(domain, []):
             self._unreachable[domain] = unreachable
             self.queue.add_all(self._engine.active_in(domain))
@@ -201,7 +204,7 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
 
     def _nodes_with_steps(self, outdated: list[str]) -> Iterator[str | None]:
         columns = self.replica.nodes.columns
-        for domain in list(filter(self.decides, self.state.authority.records)):
+        for domain in list(filter(self._engine.roles.follows, self.state.authority.records)):
             rows = np.flatnonzero(columns.in_domains({domain}))
             codes = columns.column("steps", rows)
             for code in np.unique(codes).tolist():
@@ -230,7 +233,7 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
     def _reconcile_node(self, subject: str) -> Outcome:
         self._followed.pop(subject, None)
         node_at = find_node(self.state, subject)
-        if node_at is None or not self.decides(domain := node_at.home.domain):
+        if node_at is None or not self._engine.roles.follows(domain := node_at.home.domain):
             return None
         assignments, was_just_heard = (
             self._assignments_in(domain),
@@ -248,17 +251,18 @@ class RolloutReconciler(Reconciler[Run | ChildLinks | str]):
         inputs = list(map(self.state.siblings, keys))
 
         def write(proposal: Proposal) -> None:
-            if not self.decides(domain):
+            if not self._engine.roles.follows(domain):
                 return
+            save = partial(write_assignment, unconfirmed=self._engine.roles.stands_in(domain))
             if (
                 self._assignments.get(domain) is assignments
                 and list(map(proposal.siblings, keys)) == inputs
             ):
-                write_assignment(proposal, domain, subject, deepcopy(record), self.principal)
+                save(proposal, domain, subject, deepcopy(record), self.principal)
             elif (current := find_node(proposal, subject)) and current.home.domain == domain:
                 again = follow(proposal, domain, subject, wall_clock_ms(), was_just_heard)
                 if again.is_changed:
-                    write_assignment(proposal, domain, subject, again.record, self.principal)
+                    save(proposal, domain, subject, again.record, self.principal)
 
         return write
 

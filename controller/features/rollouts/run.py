@@ -27,6 +27,7 @@ from controller.features.rollouts.rollout import (
     rollout_of,
     why_unapproved_below,
 )
+from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import some_of
 from controller.fleet.rollout.gates import why_changed, why_missing
@@ -36,12 +37,9 @@ from federation.events.identifiers import Origin
 from federation.state.names import lost_in
 from federation.state.state import State
 from souverix.internal.v1.facts_pb2 import RolloutRun
-from souverix.v1 import rollout_pb2
 
 #: How many nodes or domains a reason names.
 MAX_NAMED: Final = 3
-
-_UPDATING: Final = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 _HOLDER_REPLACED: Final = (
     "the master-of-record was replaced or restored from a backup, so disconnected domains may hold slots that it does "
@@ -153,7 +151,7 @@ def next_run(
     run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
     _count(run, rollout, around, own)
     stop = _stop_for_failures(before, run, rollout, own)
-    if before.holder != holder and before.state in _UPDATING and rollout.is_staged:
+    if before.holder != holder and before.state in UPDATING and rollout.is_staged:
         stop = stop or Stop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_spend = not (
@@ -271,13 +269,7 @@ def _lead(
         run.released_waves = len(run.waves)
     is_held = is_stopping or rollout.is_paused or around.changed_release or not rollout.is_approved
     promotes = not (is_held or rollout.is_stable) and advance(run, rollout)
-    set_state(run, rollout, around.obstacle)
-    if around.changed_release and run.state == rollout_pb2.ROLLOUT_STATE_RUNNING:
-        run.state, run.reason, run.is_stalled = (
-            rollout_pb2.ROLLOUT_STATE_PAUSED,
-            around.changed_release,
-            True,
-        )
+    set_state(run, rollout, around.obstacle, around.changed_release)
     if (run.state, run.revision) == (before.state, before.revision):
         run.state_time.CopyFrom(before.state_time)
     return promotes

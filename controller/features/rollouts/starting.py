@@ -29,10 +29,15 @@ STEPS_PER_COMMIT: Final = 8
 
 
 def start_policy_steps(
-    proposal: Proposal, rollout: Rollout, starts: Sequence[Start], controller: str
+    proposal: Proposal,
+    rollout: Rollout,
+    starts: Sequence[Start],
+    controller: str,
+    *,
+    unconfirmed: bool,
 ) -> Sequence[Start]:
     """Drafts the first few of `starts`, and returns the rest for the next commit."""
-    domain = rollout.run.domain
+    domain, principal = rollout.run.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     for start in starts[:STEPS_PER_COMMIT]:
         if proposal.full or not _is_eligible(proposal, domain, start):
@@ -54,7 +59,7 @@ def start_policy_steps(
         )
         if started is not Started.NOTHING:
             write_assignment(
-                proposal, domain, node.subject, node.record, f"controller:{controller}"
+                proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed
             )
     return starts[STEPS_PER_COMMIT:]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from controller.features.rollouts.counts import NODE_STATES, total
-from controller.features.rollouts.progress import held_state, is_complete
+from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
     record_of,
@@ -17,6 +17,7 @@ from controller.features.rollouts.rollout import (
     why_unapproved_below,
 )
 from controller.features.rollouts.run import mark_unreachable
+from controller.features.rollouts.states import HELD, Situation, state_in
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.facts import Facts, authority_in
@@ -96,12 +97,11 @@ def _state_of(
     is_counted = rollout.is_counted_in(lead)
     if is_counted and lead.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
         return lead.state, lead.reason
-    if held := held_state(rollout):
-        return (lead.state, lead.reason) if is_counted and lead.state == held[0] else held
+    state, reason = state_in(Situation(rollout, is_complete=not (rollout.is_staged or unapproved)))
+    if state in HELD:
+        return state, lead.reason if is_counted and lead.state == state else reason
     if not rollout.is_staged:
-        return (
-            rollout_pb2.ROLLOUT_STATE_TAIL if unapproved else rollout_pb2.ROLLOUT_STATE_COMPLETED
-        ), unapproved
+        return state, unapproved
     is_resumed = lead.state == rollout_pb2.ROLLOUT_STATE_PAUSED and lead.epoch != rollout.epoch
     if not is_counted or is_resumed or lead.state == rollout_pb2.ROLLOUT_STATE_WAITING:
         return rollout_pb2.ROLLOUT_STATE_UNSPECIFIED, _NOT_PROCESSED

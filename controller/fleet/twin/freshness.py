@@ -157,6 +157,13 @@ class Freshness:
         """Returns the domains that are `cut_off`, except those that sync periodically and are on time."""
         return [domain for domain in self.cut_off(domains) if not self.schedules(domain)]
 
+    def is_disconnected(self, domain: str) -> bool:
+        """Returns whether a link towards a domain's controller is down.
+
+        Unlike `cut_off`, the result changes only with a sync session or a commit, and never with time alone.
+        """
+        return any(self.link_down_since_ms(hop) is not None for hop in self._hops_to(domain))
+
     def why_unknown(self, domains: Sequence[str]) -> list[str]:
         """Returns a sentence for each domain that is `cut_off`."""
         return [

@@ -48,6 +48,7 @@ def test_the_reference_has_what_the_code_declares_and_is_not_committed(
     assert "| **No side effects.** Returns one node." in text
     assert "| **Required.** The target nodes. |" in text
     assert "| **Output only.** Id of the node." in text
+    assert "| all waves have passed | TAIL |" in text
     assert "### souverixctl rollout undo\n" in text
     assert "| `souverix.log.age` | gauge |" in text
     assert "| `serving` | `address` |" in text

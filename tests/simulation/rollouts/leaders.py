@@ -121,6 +121,8 @@ class Leader:
         if unreachable != self._unreachable:
             self._unreachable = unreachable
             self.queue(run for domain in records for run in self._engine.active_in(domain))
+        if self._engine.roles.update(unreachable.__contains__):
+            self.queue([*self._engine.runs(), *self._rollouts.nodes.values()])
 
     def snapshot(self) -> Snapshot:
         """Brings the read model up to date, and returns it."""
@@ -199,7 +201,14 @@ class Leader:
         if domain := self._own_domain_of(proposal, node):
             followed = self._follow(Assignments(proposal, domain), node)
             if followed.is_changed:
-                write_assignment(proposal, domain, node.subject, followed.record, self._principal)
+                write_assignment(
+                    proposal,
+                    domain,
+                    node.subject,
+                    followed.record,
+                    self._principal,
+                    unconfirmed=self._engine.roles.stands_in(domain),
+                )
                 self._rollouts.checks.trace(self._me, node, followed.record)
 
     def _follow(self, assignments: Assignments, node: Node) -> Followed:
@@ -216,7 +225,7 @@ class Leader:
     def _own_domain_of(self, facts: Facts, node: Node) -> str:
         node_at = find_node(facts, node.subject)
         domain = node_at.home.domain if node_at else ""
-        return domain if self._state.authority.is_decided_by(self._me, domain) else ""
+        return domain if self._engine.roles.follows(domain) else ""
 
     # The node link.
 
