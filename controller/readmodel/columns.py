@@ -19,6 +19,7 @@ from controller.readmodel.drift_cache import DIGEST_BYTES, UNSHARED, Basis, Comp
 from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
 from controller.readmodel.totals import HEALTHY_FIELDS, Totals
+from souverix.v1.drift_pb2 import DriftDelay
 
 V = TypeVar("V", bound=Hashable)
 
@@ -101,6 +102,8 @@ class NodeColumns:
         self.facts = facts
         #: Counts the rollouts that have yet to begin at some rows, at a time in ms. None: not known, as of the past.
         self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None
+        #: Adds what the node of a row is waiting for, at a time in ms, to a delay. None: as for `pending_rollouts`.
+        self.explain_wait: Callable[[int, int, DriftDelay], None] | None = None
         self.ids = IdIndex()
         self.values: dict[str, Interner[Any]] = {n: Interner(v) for n, v in INTERNED.items()}
         self.totals = Totals()

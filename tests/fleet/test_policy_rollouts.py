@@ -178,6 +178,27 @@ def test_apply_does_not_restart_an_aborted_rollout(
     assert expiries(nodes) == [300, 300]
 
 
+def test_a_zone_applies_on_failure_without_its_master_of_record(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    canary, _ = fleet.add_node("n1", zone), fleet.add_node("n2", zone)
+    root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
+    repository = Repository(fleet)
+    repository.commit({"expires": 600}, strategy=STRATEGY | {"nodeTimeout": "15s"})
+    repository.apply()
+    fleet.advance(seconds=SOAK_TIME_S - 2)
+    assert "wave 2 is not open" in root.ctl("get drift n2").out
+
+    fleet.partition(zone)
+    canary.stop()
+    fleet.advance(seconds=40)
+    assert "is paused" in zone.ctl("get drift n2").out
+    assert "domain zone is disconnected" in root.ctl("get drift n2").out
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "PAUSED" in root.ctl("get rollouts").out
+
+
 def test_a_rename_waits_for_a_disconnected_zone_and_restarts_nothing(
     fleet: Fleet, repository: Repository, nodes: list[Host]
 ) -> None:

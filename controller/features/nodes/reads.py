@@ -71,7 +71,7 @@ from controller.rpc.watching import Watch, reply_of
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.state import Applied
-from souverix.v1 import node_pb2, reads_pb2
+from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
 #: Composes a node from its facts in an empty message, like `fill_node`.
 Fill = Callable[[node_pb2.Node, Any, NodeAt, Freshness], None]
@@ -104,6 +104,7 @@ class NodeReads(Part):
             local_events = self._replica.histories.of(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
             if with_drift:
+                self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
         transitions = legal_from(stage_of(LIFECYCLE.read(facts, node.domain, subject)))
         if stage_of(node.lifecycle) is Stage.DEGRADED:
@@ -112,6 +113,18 @@ class NodeReads(Part):
             node=apply_read_mask(request.read_mask, node),
             allowed_transitions=[f"LIFECYCLE_TRANSITION_{each.name}" for each in transitions],
         )
+
+    def _explain_waits(self, node: node_pb2.Node, freshness: Freshness) -> None:
+        """Says what the node is waiting for in each rollout. Waves select nodes by their rows, not by their facts."""
+        nodes = self._replica.nodes
+        waits = [e for e in node.drift.delays if e.reason == drift_pb2.DELAY_REASON_ROLLOUT]
+        row = nodes.read_now(node.name) if waits else None
+        for delay in waits:
+            if not freshness.schedules(node.domain) and freshness.is_disconnected(node.domain):
+                delay.reason = drift_pb2.DELAY_REASON_CONNECTION
+                delay.message += f", as far as is known: domain {node.domain} is disconnected"
+            elif row is not None and nodes.columns.explain_wait:
+                nodes.columns.explain_wait(row, freshness.now_ms, delay)
 
     def _fill_pending_rollouts(self, node: node_pb2.Node, now_ms: int) -> None:
         state, nodes = self._replica.state, self._replica.nodes

@@ -9,7 +9,7 @@ from controller.features.rollouts.content import ContentAhead
 from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.features.rollouts.jobs import JobMethods
-from controller.features.rollouts.pending import pending_rollouts
+from controller.features.rollouts.pending import explain_wait, pending_rollouts
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
 from controller.rpc.host import Host
@@ -28,3 +28,4 @@ def install(host: Host) -> None:
     host.add_gauges(partial(rollout_gauges, replica.state))
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
+    columns.explain_wait = partial(explain_wait, replica.state, columns)

@@ -6,18 +6,25 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
+import numpy as np
+
 from controller.auth.caller import Caller
+from controller.features.rollouts.counts import UNFINISHED, total
+from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import rollout_of, source_of
 from controller.features.rollouts.status import rollout_message, run_named, status_of
 from controller.fleet.facts import exists
 from controller.fleet.rollout.runs import RUN_COLLECTIONS, Run, run_of, runs_in
 from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
-from federation.errors import NotFound
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
@@ -41,7 +48,7 @@ class RolloutMethods(Part):
         self, request: rollout_pb2.GetRolloutRequest, caller: Caller
     ) -> rollout_pb2.GetRolloutResponse:
         """Returns a rollout or a share. Raises `InvalidField` or `NotFound`."""
-        status = required_status(self._state, request.name, freshness_of(self._replica))
+        status = await required_status(self._replica, request.name)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
     async def list_rollouts(
@@ -77,12 +84,35 @@ class RolloutMethods(Part):
             yield reply_of(step, rollout_pb2.WatchRolloutsResponse)
 
 
-def required_status(state: State, name: str, freshness: Freshness) -> rollout_pb2.Rollout:
+async def required_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
     """Returns the status of the policy, job or share with a name. Raises `InvalidField` or `NotFound`."""
     run = run_named(name)
-    if (status := _status(state, run, freshness)) is None:
+    if (status := _status(replica.state, run, freshness_of(replica))) is None:
         raise NotFound(f"{name} is not known here", subject=name, domain=run.domain)
+    if status.complete and status.waves and not run.is_job:
+        await replica.nodes.caught_up()
+        if not replica.nodes.has_stale_rows():
+            _recount(replica, run, status)
     return status
+
+
+def _recount(replica: Replica, run: Run, status: rollout_pb2.Rollout) -> None:
+    """Counts the present nodes of a completed rollout, whose record ignores the nodes that join or leave."""
+    state, columns = replica.state, replica.nodes.columns
+    rollout = rollout_of(state, run)
+    if rollout is None or rollout.target != status.target_revision:
+        return
+    try:
+        nodes = RolloutNodes(state, rollout)
+    except InvalidWrite:  # A newer release wrote a filter.
+        return
+    rows = np.flatnonzero(columns.in_domains(set(state.authority.subtree_of(run.domain))))
+    waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
+    # The record can arrive before the last steps of the nodes, and is then the better source.
+    if len(waves) == len(status.waves) and not total(waves, *UNFINISHED):
+        for recorded, counts in zip(status.waves, waves, strict=True):
+            counts.succeeded_domains = recorded.succeeded_domains
+            recorded.CopyFrom(counts)
 
 
 def _status(state: State, run: Run, freshness: Freshness) -> rollout_pb2.Rollout | None:

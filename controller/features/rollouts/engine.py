@@ -187,6 +187,8 @@ class Engine:
         own = self._with_silent_children(
             selection.summary(nodes.wave_count), rollout, around, selection.snapshot
         )
+        if not rollout.is_stable:
+            own = own._replace(expects_nodes=nodes.expects_nodes(selection))
         if not (can_deliver := self.roles.can_deliver(run.domain)):
             own = own._replace(demand=0)
 

@@ -63,6 +63,8 @@ class NodeClass(NamedTuple):
     needs_update: bool = False
     is_rollback: bool = False
     is_broken: bool = False
+    #: Whether another policy or job is updating the node.
+    is_busy: bool = False
 
 
 class Start(NamedTuple):
@@ -89,6 +91,8 @@ class OwnNodes(NamedTuple):
     candidate: CanaryCandidate | None = None
     #: The IDs of the failed nodes, sorted.
     failed: Sequence[str] = ()
+    #: See `RolloutRun.expects_nodes`.
+    expects_nodes: bool = False
 
     @property
     def failures_checksum(self) -> int:
@@ -202,18 +206,17 @@ class RolloutNodes:
         )
         self._classes: dict[tuple[int, bool], NodeClass] = {}
 
-    def select(self, snapshot: Snapshot, *, obeys_windows: bool = True) -> Selection:
-        """Returns the rollout's nodes in the run's domain. Those that cannot take a step now are deferred."""
-        rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
+    def select(self, snapshot: Snapshot, rows: Rows | None = None) -> Selection:
+        """Returns the rollout's nodes in the run's domain, or among its `rows`. Unavailable nodes are deferred."""
+        if rows is None:
+            rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
         selection = self.classify(snapshot, rows)
         is_ready, is_rollback = selection.in_state("ready"), selection.flag("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
         is_ready &= ~(is_rollback & selection.flag("has_slot"))
         for rolls_back in (False, True):
             if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
-                able = self._can_step(
-                    selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
-                )
+                able = self._can_step(selection, group, is_rollback=rolls_back)
                 selection.states[group[~able]] = NODE_STATES.index("deferred")
         return selection
 
@@ -249,25 +252,33 @@ class RolloutNodes:
         snapshot, rows = selection.snapshot, selection.rows[selection.flag("is_behind")]
         if not len(rows):
             return None
-        values = snapshot.columns.values["constraints"].values
-        levels = levels_above(self._facts, self.rollout.run.domain) + [
-            Level("", node_pb2.Constraints.FromString(values[code]))
-            for code in np.unique(snapshot.column("constraints", rows)).tolist()
-        ]
-        deadlines_ms = [check_levels(levels, snapshot.now_ms).until_ms]
+        deadlines_ms = [check_levels(self._levels_of(snapshot, rows), snapshot.now_ms).until_ms]
         if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
         return min(filter(None, deadlines_ms), default=None)
 
-    def _can_step(
-        self, selection: Selection, group: Rows, *, is_rollback: bool, obeys_windows: bool
-    ) -> Mask:
+    def expects_nodes(self, selection: Selection) -> bool:
+        """Returns whether a deferred node will become ready without a user's help."""
+        if selection.flag("is_busy").any():
+            return True
+        snapshot, rows = selection.snapshot, selection.rows[selection.in_state("deferred")]
+        if not len(rows := rows[is_reachable(snapshot, rows)]):
+            return False
+        verdict = check_levels(self._levels_of(snapshot, rows), snapshot.now_ms)
+        return bool(verdict.reasons and verdict.until_ms)
+
+    def _levels_of(self, snapshot: Snapshot, rows: Rows) -> list[Level]:
+        values = snapshot.columns.values["constraints"].values
+        return levels_above(self._facts, self.rollout.run.domain) + [
+            Level("", node_pb2.Constraints.FromString(values[code]))
+            for code in np.unique(snapshot.column("constraints", rows)).tolist()
+        ]
+
+    def _can_step(self, selection: Selection, group: Rows, *, is_rollback: bool) -> Mask:
         snapshot, rows = selection.snapshot, selection.rows[group]
         levels, is_emergency = restrictions_of(self._facts, self.rollout, is_rollback=is_rollback)
         can_update = is_reachable(snapshot, rows)
-        can_update &= is_permitted(
-            snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
-        )
+        can_update &= is_permitted(snapshot, rows, levels, is_emergency=is_emergency)
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag("is_broken")[group]
         can_pin = not check_levels(without_windows(levels), snapshot.now_ms).reasons
@@ -326,9 +337,8 @@ def _policy_class(
     revision = choose(history, standing.pinned, is_wave_open=is_open, needs_repair=is_broken)
     pinned = history.find(standing.pinned)
     is_rollback = pinned is not None and pinned.is_aborted and revision == id_of(history.stable)
-    is_held = in_progress(outline) not in (None, step) or (
-        standing.obstacle and (revision == target or not is_rollback)
-    )
+    is_busy = in_progress(outline) not in (None, step)
+    is_held = is_busy or (standing.obstacle and (revision == target or not is_rollback))
     return NodeClass(
         "deferred" if is_held else "ready",
         has_slot=has_slot,
@@ -339,6 +349,7 @@ def _policy_class(
         needs_update=has_slot or (standing.stable_changes if is_rollback else standing.changes),
         is_rollback=is_rollback,
         is_broken=is_broken,
+        is_busy=is_busy,
     )
 
 
@@ -380,6 +391,7 @@ def _job_class(
         revision=rollout.target,
         needs_update=True,
         is_broken=step.state in BROKEN,
+        is_busy=in_progress(outline) is not None,
     )
 
 

@@ -45,7 +45,7 @@ def advance(run: RolloutRun, rollout: Rollout) -> bool:
         # A minimum that cannot be reached does not matter if no node is left to protect.
         if missing and (run.has_changes or run.silent_domains or total(run.waves, *IN_PROGRESS)):
             run.reason = f"{name_of(waves[index], index)}: {missing}"
-            run.is_stalled = not total(run.waves[: index + 1], *ACTIVE)
+            run.is_stalled = not (run.expects_nodes or total(run.waves[: index + 1], *ACTIVE))
             return False
         run.released_waves += 1
     return not total(run.waves, *ACTIVE)
@@ -73,7 +73,7 @@ def _advance_without_evidence(run: RolloutRun, rollout: Rollout) -> bool:
     run.reason = f"no node is available as a canary{others_in(run.waves)}"
     if run.silent_domains:
         run.reason += f"; no report yet from {counted(run.silent_domains, 'domain')}"
-    run.is_stalled = True
+    run.is_stalled = not run.expects_nodes
     return False
 
 

@@ -54,7 +54,7 @@ class RolloutReports(Part):
         state, run, page = self._state, run_named(request.name), page_of(request)
         await self._replica.nodes.caught_up()
         freshness, reply = freshness_of(self._replica), rollout_pb2.ExplainRolloutResponse()
-        status = required_status(state, request.name, freshness)
+        status = await required_status(self._replica, request.name)
         if not status.HasField("strategy"):
             return reply
         subtree = [each for each in state.authority.subtree_of(run.domain) if is_known(state, each)]

@@ -137,7 +137,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     for wave in record.waves:
         wave.deferred += total([wave], *ACTIVE)
         wave.ready = wave.updating = wave.soaking = 0
-    record.awaited_domains = 0
+    record.awaited_domains, record.expects_nodes = 0, False
     if record.candidate.node:
         record.candidate.is_unreachable = True
     if not rollout.is_counted_in(record):
@@ -186,6 +186,7 @@ def _count(run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNode
     run.silent_domains = len(around.silent) + sum(each.silent_domains for each in reports)
     run.awaited_domains = around.awaited + sum(each.awaited_domains for each in reports)
     run.has_changes = own.has_changes or any(each.has_changes for each in reports)
+    run.expects_nodes = own.expects_nodes or any(each.expects_nodes for each in reports)
     run.is_stable = (
         rollout.is_stable and not around.silent and all(each.is_stable for each in reports)
     )

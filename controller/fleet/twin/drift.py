@@ -8,7 +8,7 @@ neither raises an alert nor quarantines a node. `drift_delays.py` explains them.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -231,7 +231,9 @@ class DriftAnalyzer:
                 objects.append(each)
             else:
                 waived.append((each, waiver))
-        severities = {each.field: each.severity for each in objects}
+        severities = {
+            each.field: each.severity for each in _violations(node, objects, rendered.guarded)
+        }
         return NodeDrift(
             self.now_ms,
             None if report is None else effective_ms(facts, key, report),
@@ -283,6 +285,18 @@ class DriftAnalyzer:
             drift.policy_version = nearest.spec.version
             drift.stale_by.FromMilliseconds(max(0, self.now_ms - nearest.time_ms))
         return drift
+
+
+def _violations(
+    node: AssignedNode, objects: list[DriftObject], guarded: Container[str]
+) -> list[DriftObject]:
+    """Returns the differences that count against compliance. A node that waits for its wave follows its policy."""
+    due = [each for each in objects if each.is_assigned or each.governed.component in guarded]
+    if len(due) == len(objects):
+        return objects
+    awaited = (node.assignments.staged[policy].current for policy in node.behind())
+    is_overdue = any(each and (each.is_stable or each.is_aborted) for each in awaited)
+    return objects if is_overdue else due
 
 
 def _worst(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import patch
 
@@ -11,8 +12,12 @@ import grpc
 import pytest
 
 from controller.features.rollouts.engine import Engine
+from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.fleet.facts import timestamp
 from controller.fleet.rollout.runs import Run
-from souverix.v1 import attention_pb2, domain_pb2, job_pb2, policy_pb2, rollout_pb2
+from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.formatting import enum_field_name
+from souverix.v1 import attention_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
@@ -24,6 +29,8 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     control,
     explained,
     fall_back,
+    restrict,
+    rollout,
     start,
     start_job,
     until_shown,
@@ -147,3 +154,71 @@ async def test_an_explanation_says_what_ready_nodes_wait_for(controller: Control
     await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
     await until_shown(controller, PAUSED)
     assert await reasons() == ["the rollout is paused"] * 2
+
+
+async def test_drift_says_what_a_node_waits_for(controller: Controller) -> None:
+    async def reason(node: str) -> str:
+        reply = await controller.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
+        (delay,) = reply.node.drift.delays
+        return enum_field_name(delay, "reason")
+
+    await add_nodes(controller, "c1", "c2", "n1")
+    await add_nodes(controller, "c3", is_live=False)
+    await start(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
+    await until(lambda: updating(controller))
+    assert [await reason(each) for each in ("c2", "c3", "n1")] == ["SLOT", "CONNECTION", "WAVE"]
+
+
+async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    freeze = {"reason": "sale", "end_time": timestamp(wall_clock_ms() + 15_000)}
+    await restrict(controller, freezes=[freeze])
+    await start(controller)
+    assert not await is_held(controller)
+    await until(lambda: updating(controller))
+    await start_job(controller)
+    assert not await is_held(controller)
+
+
+async def test_a_stalled_job_says_why_and_stops_needing_attention_at_its_deadline(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", is_live=False)
+    await start_job(controller, ttl=timedelta(seconds=12))
+    assert await is_held(controller)
+    assert "no node is available as a canary" in (await rollout(controller, JOB)).reason
+    assert not await is_held(controller)
+    assert (await rollout(controller, JOB)).state == rollout_pb2.ROLLOUT_STATE_EXPIRED
+
+
+async def test_a_completed_rollout_counts_a_new_node_without_a_write(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1")
+    await start(controller)
+    await update(controller, "n1")
+    await until_shown(controller, COMPLETED)
+    key = Run(ROOT, ROOT, "policies/r1").key_in(ROOT)
+    record = key.read(controller.replica.state)
+    await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="late"))
+    await controller.clock.advance(seconds=5)
+    (counts,) = (await rollout(controller)).waves
+    assert (counts.succeeded, counts.unchanged) == (1, 1)
+    assert key.read(controller.replica.state) == record
+
+
+@pytest.mark.parametrize("action", ["PAUSE", "ABORT"])
+async def test_a_stopped_rollout_does_not_poll(controller: Controller, action: str) -> None:
+    await controller.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(domain_id="lab", spec={"parent": ROOT})
+    )
+    await add_nodes(controller, "n1", "n2")
+    await start(controller, max_unavailable=1)
+    await fall_back(controller, "n1")
+    await control(controller, f"ROLLOUT_ACTION_{action}")
+    await controller.clock.advance(seconds=70)
+    with patch.object(RolloutReconciler, "reconcile", return_value=None) as reconcile:
+        await controller.clock.advance(seconds=70)
+    assert reconcile.call_args_list == []

@@ -96,3 +96,9 @@ def test_the_guard_explains_values_without_a_version(tree: MemoryController) -> 
     put_policy(tree, ROOT, config={"port": 2})
     report(tree, components=running_app("1.0", {"port": 1}, version_was_declared=True))
     assert delays(tree) == [("GUARDED", [PORT])]
+
+
+def test_a_waiting_node_is_compliant_until_the_rollout_is_aborted(tree: MemoryController) -> None:
+    assert enum_field_name(shown(tree).compliance, "state") == "COMPLIANT"
+    stop(tree, abort=True)
+    assert enum_field_name(shown(tree).compliance, "state") == "VIOLATING"
