@@ -19,7 +19,7 @@ from controller.features.rollouts.counts import total
 from controller.features.rollouts.engine import affects_assignments
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
-from controller.features.rollouts.waves import Rows
+from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.rollout.runs import Run, run_of, runs_in
@@ -72,6 +72,8 @@ class _Outlook:
     contents: Interner[bytes] = field(default_factory=lambda: Interner(b""))
     #: For each row, its code in `contents`, or `_UNKNOWN`.
     codes: Rows = field(default_factory=lambda: np.empty(0, np.int64))
+    #: The rows that will get a release, as long as none can start before the next relevant commit.
+    dormant: Rows | None = None
 
 
 class ContentAhead:
@@ -121,6 +123,9 @@ class ContentAhead:
             self._changed.update(key.subject for key in applied.of(*_NODE_ASPECTS))
             reported = (key.subject for key in applied.of(aspects.ACTUAL_STATE))
             self._changed.update(self._unreported.intersection(reported))
+            if applied.of(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
+                for outlook in filter(None, self._outlooks.values()):
+                    outlook.dormant = None
 
     async def look_ahead(self) -> None:
         """Makes one pass: finds the wanted payloads, and notifies nodes of those that have arrived."""
@@ -139,7 +144,10 @@ class ContentAhead:
             if (outlook := self._outlook_of(run)) is None:
                 continue
             outlook.codes[[row for row in rows if row < len(outlook.codes)]] = _UNKNOWN
-            coming, waiting = await self._coming(outlook)
+            if rows or outlook.dormant is None:
+                coming, waiting = await self._coming(outlook)
+            else:
+                coming, waiting = outlook.dormant, np.empty(0, np.int64)
             values = outlook.contents.values
             contents.update(values[code] for code in np.unique(outlook.codes[coming]))
             for row, code in zip(waiting.tolist(), outlook.codes[waiting].tolist(), strict=True):
@@ -189,6 +197,9 @@ class ContentAhead:
                 )
                 await asyncio.sleep(0)
         is_coming &= codes[rows] > 0
+        may_start = is_reachable(selection.snapshot, rows[is_coming & selection.flag("may_step")])
+        is_active = len(unknown) or may_start.any() or self._replica.nodes.freshness().pending
+        outlook.dormant = None if is_active else rows[is_coming]
         return rows[is_coming], rows[is_coming & selection.startable()]
 
     async def fetch_due(self) -> None:

@@ -206,7 +206,9 @@ class RolloutNodes:
         )
         self._classes: dict[tuple[int, bool], NodeClass] = {}
 
-    def select(self, snapshot: Snapshot, rows: Rows | None = None) -> Selection:
+    def select(
+        self, snapshot: Snapshot, rows: Rows | None = None, *, obeys_windows: bool = True
+    ) -> Selection:
         """Returns the rollout's nodes in the run's domain, or among its `rows`. Unavailable nodes are deferred."""
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
@@ -216,7 +218,9 @@ class RolloutNodes:
         is_ready &= ~(is_rollback & selection.flag("has_slot"))
         for rolls_back in (False, True):
             if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
-                able = self._can_step(selection, group, is_rollback=rolls_back)
+                able = self._can_step(
+                    selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
+                )
                 selection.states[group[~able]] = NODE_STATES.index("deferred")
         return selection
 
@@ -274,11 +278,15 @@ class RolloutNodes:
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
 
-    def _can_step(self, selection: Selection, group: Rows, *, is_rollback: bool) -> Mask:
+    def _can_step(
+        self, selection: Selection, group: Rows, *, is_rollback: bool, obeys_windows: bool
+    ) -> Mask:
         snapshot, rows = selection.snapshot, selection.rows[group]
         levels, is_emergency = restrictions_of(self._facts, self.rollout, is_rollback=is_rollback)
         can_update = is_reachable(snapshot, rows)
-        can_update &= is_permitted(snapshot, rows, levels, is_emergency=is_emergency)
+        can_update &= is_permitted(
+            snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
+        )
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag("is_broken")[group]
         can_pin = not check_levels(without_windows(levels), snapshot.now_ms).reasons

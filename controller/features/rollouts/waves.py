@@ -107,11 +107,12 @@ def is_permitted(
     levels: Sequence[Level],
     *,
     is_emergency: bool,
+    obeys_windows: bool = True,
 ) -> Mask:
     """Returns which nodes `levels` and their own constraints allow to change now. An emergency obeys only `levels`."""
     if is_emergency:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
-    return may_be_updated(snapshot, rows, levels)
+    return may_be_updated(snapshot, rows, levels, obeys_windows=obeys_windows)
 
 
 def can_start(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from controller.features.rollouts.content import MAX_DOWNLOADS, ContentAhead
+from controller.features.rollouts.nodes import RolloutNodes
 from controller.fleet.facts import timestamp
 from controller.nodelink.session_states import SessionState
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, rollout_pb2, supply_chain_pb2
@@ -126,3 +128,21 @@ async def test_a_rollback_prefetches_the_stable_release(controller: Controller) 
     around = Surroundings(controller, "n1")
     await around.told()
     assert (await around.told(), around.fetched) == ({"n1"}, [OLD])
+
+
+async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2")
+    around = Surroundings(controller, "n2")
+    with controller.replica.changes.listen(around.ahead.note):
+        await start(controller, max_unavailable=1)
+        await until_shown(controller, RUNNING)
+        await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
+        await controller.clock.advance(seconds=10)
+        for _ in range(2):
+            await around.told()
+        with patch.object(RolloutNodes, "select", side_effect=AssertionError):
+            assert (await around.told(), around.fetched) == (set(), [NEW])
+        await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+        assert await around.told() == {"n2"}
