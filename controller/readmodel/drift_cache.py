@@ -172,6 +172,8 @@ def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Ite
         )
         yield repr(values).encode()
         yield each.configuration.SerializeToString(deterministic=True)
+        if each.verification.pinned:  # Plans group nodes by this digest too.
+            yield b"pinned"
 
 
 def comparison_of(drift: NodeDrift) -> Comparison:
@@ -272,6 +274,10 @@ class DomainInputsCache:
                 policies, timestamp_caps, has_supply_policy
             )
         return domain_inputs
+
+    def tags_of(self, domain: str) -> frozenset[str]:
+        """Returns the tags that the policies on a domain's path select by."""
+        return self._tags[self.of(domain).policies]
 
     def cache_key(
         self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]

@@ -120,6 +120,7 @@ class LiveColumns:
         self._state = state
         self._changes = changes
         self._summariser = Summariser(state)
+        self.domain_inputs = self._summariser.domain_inputs
         self._compare_batch_size = SLICE
         #: Nodes that must be read again, oldest first. A plain dict would search past all removed entries.
         self._dirty: OrderedDict[str, None] = OrderedDict()
@@ -173,7 +174,7 @@ class LiveColumns:
         """Schedules all nodes to be read, and starts to note what commits touch."""
         if not self._started:
             self._started = True
-            self._summariser.domain_inputs.forget()
+            self.domain_inputs.forget()
             subjects = self._state.table.subjects
             self._unread_count = sum(len(s) for (_, k), s in subjects.items() if k == "nodes")
             self.columns.reserve(self._unread_count)
@@ -241,7 +242,7 @@ class LiveColumns:
         staleness = np.zeros(len(pairs), np.uint8)
         for number, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
             stored = columns.domain_inputs.values[code]
-            current = self._summariser.domain_inputs.of(columns.values["domain"].values[domain])
+            current = self.domain_inputs.of(columns.values["domain"].values[domain])
             if stored != current or current.has_supply_policy:
                 staleness[number] = COMPARE if current.differs_in_policies(stored) else READ
         for each in (COMPARE, READ):
@@ -462,7 +463,7 @@ class LiveColumns:
     def _on_commit(self, applied: Applied) -> None:
         if applied.authority_changed:
             self._forget_tree()
-            self._summariser.domain_inputs.forget()
+            self.domain_inputs.forget()
         if not self._started:
             self.tree.forget()
             return
@@ -476,15 +477,15 @@ class LiveColumns:
         for key in applied.except_nodes():
             subject = key.subject
             if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
-                self._summariser.domain_inputs.forget()
+                self.domain_inputs.forget()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
             elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
-                self._summariser.domain_inputs.forget()
+                self.domain_inputs.forget()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
             elif subject.startswith(("artifacts/", "releases/")):
-                self._summariser.domain_inputs.forget()
+                self.domain_inputs.forget()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
                 if self._is_any_supply_policy_enforced():
                     self._dirty_domains[key.domain] = READ

@@ -85,6 +85,7 @@ EVALUATING_METHODS: Final = frozenset(
         "ListEvents",
         "ListNodes",
         "ListUnverifiedNodes",
+        "PreviewJob",
         "PreviewNode",
         "PreviewPolicy",
         "VerifyArtifact",

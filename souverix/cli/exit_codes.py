@@ -31,4 +31,5 @@ class ExitCode(IntEnum):
     NOT_INTACT = 8, "verification found an error"
     DIFFERENT = 9, "the fleet differs from the files"
     INCOMPLETE = 10, "audit entries were lost in a restore"
+    STOPPED = 11, "a rollout is paused or aborted"
     INTERRUPTED = 130, "interrupted"

@@ -163,11 +163,14 @@ def test_apply_does_not_restart_an_aborted_rollout(
     repository.apply()
     fleet.advance(seconds=5)
     assert expiries(nodes) == [300, 600]
+    repository.ctl("rollout pause global/sip")
+    assert "is PAUSED" in repository.diff(ExitCode.STOPPED)
     repository.ctl("rollout abort global/sip")
     assert "ABORTED" in repository.ctl("rollout status global/sip --watch").out
     assert expiries(nodes) == [600, 600]
 
     assert "policy global/sip: degraded" in repository.apply().out
+    assert "degraded" in repository.diff(ExitCode.STOPPED)
     assert "(degraded)" in repository.ctl("get policies").out
     repository.commit({"expires": 300}, displayName="SIP")
     assert "remains aborted" in repository.apply().out
@@ -261,14 +264,62 @@ def test_an_invalid_policy_is_rejected_before_anything_changes(fleet: Fleet) -> 
     assert fleet.root.node_ids() == []
 
 
-def test_a_viewer_gets_the_diff_without_a_plan(fleet: Fleet) -> None:
+def test_a_viewer_gets_the_plan(fleet: Fleet, repository: Repository) -> None:
+    repository.commit({"expires": 300})
+    viewer = fleet.add_user("vera", "viewer")
+    shown = repository.ctl(
+        "diff --thorough -f", repository.file, user=viewer, code=ExitCode.DIFFERENT
+    )
+    assert "plan: updates 2 nodes" in shown.out
+
+
+def test_the_plan_of_a_rename_shows_what_the_prune_changes(
+    fleet: Fleet, repository: Repository, nodes: list[Host]
+) -> None:
+    repository.replace("global/sip", "global/registrar")
+    assert repository.diff().count("plan: updates no node") == 2
+
+    # The old name wins the priority tie, so the new value takes effect only with the prune.
+    repository.replace("600", "300")
+    creation, deletion = repository.diff().split("- policy global/sip")
+    assert "plan: updates no node" in creation
+    assert "plan: updates 2 nodes" in deletion
+
+    repository.commit({"expires": 300}, "registrar", strategy=STRATEGY | {"needsApproval": True})
+    repository.apply()
+    assert repository.diff().startswith(f"- policy global/sip{deletion}")
+    assert expiries(nodes) == [600, 600]
+
+
+def test_a_plan_names_the_changes_that_it_ignores(fleet: Fleet) -> None:
     repository = Repository(fleet)
     repository.commit({"expires": 600})
-    viewer = fleet.add_user("vera", "viewer")
-    assert (
-        "plan: unknown"
-        in repository.ctl("diff -f", repository.file, user=viewer, code=ExitCode.DIFFERENT).out
-    )
+    repository.replace("owner: voice", "owner: voice\n---\nnode: {name: n1, domain: global}")
+    assert "note: the plan ignores the changes to node n1" in repository.diff()
+
+
+@pytest.mark.usefixtures("nodes")
+def test_a_mistyped_component_is_reported_without_a_strategy(fleet: Fleet) -> None:
+    fleet.advance(seconds=3)
+    created = fleet.root.ctl("create policy global/sip --version spi=2.0")
+    assert "no selected node has the component spi" in created.err
+
+
+@pytest.mark.usefixtures("nodes")
+def test_a_dry_run_shows_the_plan_of_a_job(fleet: Fleet) -> None:
+    def plan(options: str) -> str:
+        return fleet.root.ctl(f"create job global/j --action restart --dry-run {options}").out
+
+    fleet.advance(seconds=3)
+    assert plan("--wave 'id = n1' --soak-time 5m").splitlines()[:3] == [
+        "plan: runs on 2 nodes in about 30m",
+        "  wave 1: 1 node",
+        "  wave 2: 1 node",
+    ]
+    assert "plan: runs on no node" in plan("--filter tags:lab")
+    fleet.root.ctl("create policy global/window --maintenance-window 'Sun 02:00-02:01 UTC'")
+    assert "obstacle: no node can be updated now" in plan("")
+    assert "obstacle" not in plan("--override-constraints outage")
 
 
 def test_options_edit_and_remove_the_strategy(fleet: Fleet) -> None:

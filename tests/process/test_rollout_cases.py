@@ -13,7 +13,9 @@ from pathlib import Path
 
 import grpc
 import pytest
+import yaml
 
+from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import command_pb2
 from tests.process.ctl import Ctl
@@ -199,6 +201,38 @@ def test_an_undo_does_not_cross_a_release_without_a_way_back(site: Site) -> None
 
     rollout.undo().reaches("COMPLETED", blocked=1)
     assert "it migrates the database" in rollout.do("status")
+    apply_desired(site, node)
+    assert node.starts() == ["app 2.0"]
+
+
+def test_a_rename_does_not_cross_a_release_without_a_way_back(site: Site, tmp_path: Path) -> None:
+    def apply(name: str, version: str) -> str:
+        spec = {
+            "components": {"app": {"targetVersion": version}},
+            "priority": 1,
+            "strategy": {"soakTime": "1s"},
+        }
+        policy = {"policy": {"name": f"{site.domain}/{name}", "spec": spec}}
+        (file := tmp_path / "fleet.yaml").write_text(yaml.safe_dump_all([{"owner": "ops"}, policy]))
+        return site.ctl("apply", "--prune", "--yes", "-f", file).out
+
+    def rename(old: str, new: str, version: str) -> str:
+        plan = apply(new, version)
+        site.ctl("wait", "rollout", f"{site.domain}/{new}", "--for", "complete=true")
+        apply(new, version)
+        site.ctl("wait", "rollout", f"{site.domain}/{old}", "--for", "complete=true")
+        assert site.ctl.run("get", "policy", f"{site.domain}/{old}").code == ExitCode.NOT_FOUND
+        return plan
+
+    node = site.add_node()
+    site.offer("2.0", "app", "--no-way-back", "it migrates the database")
+    site.adopt()
+    apply("a", "2.0")
+    Rollout(site.ctl, f"{site.domain}/a").reaches("COMPLETED", succeeded=1)
+
+    assert "warning" not in rename("a", "b", "2.0")
+    # This file comes from a branch that predates the upgrade.
+    assert "it migrates the database" in rename("b", "c", "1.0")
     apply_desired(site, node)
     assert node.starts() == ["app 2.0"]
 

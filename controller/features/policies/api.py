@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
-
-import numpy as np
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
-from controller.features.policies.effects import Effects, groups_in
-from controller.features.policies.plan import filter_warnings, plan_rollout, revision_obstacles
+from controller.features.policies.effects import Access, Edits, Effects
 from controller.features.policies.preview import preview
-from controller.features.policies.revisions import add_revisions, revision_message
+from controller.features.policies.revisions import (
+    add_revisions,
+    revision_message,
+    revision_obstacles,
+)
+from controller.features.policies.sampling import Candidates
 from controller.features.policies.vulnerabilities import compared, limits_below, refusals
+from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.waves import check_strategy
+from controller.fleet.assignment.record import owner_of
 from controller.fleet.desired.effective import PolicyAt, policies_of, policies_of_node
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
@@ -120,6 +125,8 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         check_enums(request)
         self._validate(request.spec)
         check_domain(state, domain)
+        preceding = self._preceding_edits(request, domain)
+        access = self._access(request, caller, {domain, *map(owner_of, preceding)})
         await nodes.caught_up()
         freshness, subtree = freshness_of(self._replica), state.authority.subtree_of(domain)
         history = history_of(state, domain, subject.partition("/")[2])
@@ -128,26 +135,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             PolicyAt(domain, history.policy, request.spec) if request.HasField("spec") else None
         )
 
-        def check_uncovered(policy: PolicyAt) -> None:
-            if policy.spec.tags:
-                self._replica.authorizer.require(
-                    Role.VIEWER, method_of(request), caller, policy.domain
-                )
-
-        outdated = nodes.outdated()
-        rows = np.flatnonzero(nodes.columns.in_domains(set(subtree)))
+        candidates = Candidates(state, nodes, history, written)
         effects = Effects(
-            state, request.name, written, self._replica.authorizer.sees(caller), check_uncovered
+            state, history.name, written, preceding=preceding, candidates=candidates, access=access
         )
-        await effects.examine(nodes.columns, await groups_in(nodes.columns, rows, outdated or ()))
+        await effects.examine(nodes.columns, is_thorough=request.thorough)
         reply = effects.response()
-        reply.node_count = len(rows)
 
         spec = written.spec if written else stored  # A deletion rolls out under the last strategy.
         if spec.HasField("strategy"):
             snapshot = snapshot_of(self._replica, freshness, subtree)
             plan, obstacles = plan_rollout(
-                state, snapshot, request.name, spec.strategy, effects.updated
+                state, snapshot, request.name, spec.strategy, effects.updated_rows()
             )
             reply.plan.CopyFrom(plan)
             reply.obstacles.extend(obstacles)
@@ -162,14 +161,35 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 reply.warnings.extend(await limits_below(review, domain, effects.releases))
             reply.vulnerability_changes.extend(await compared(review, effects.releases))
 
-        reply.warnings.extend(freshness.why_unknown(subtree))
-        if outdated is None or outdated:
-            reply.warnings.append("this controller is still reading some nodes")
-        if not state.authority.is_within(domain, freshness.own_domain):
-            reply.warnings.append(
-                f"only the nodes of {freshness.own_domain} and below are known here"
-            )
+        reply.warnings.extend(coverage_warnings(self._replica, domain))
         return reply
+
+    def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> Edits:
+        """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""
+        tree, edits = self._state.authority, dict[str, PolicyAt | None]()
+        for each in request.preceding:
+            owner, subject = self.kind.named(each.name)
+            if not (tree.is_within(domain, owner) or tree.is_within(owner, domain)):
+                continue
+            check_policy_spec(each.spec)
+            policy = PolicyAt(owner, subject.partition("/")[2], each.spec)
+            if policy.name in edits or policy.name == request.name:
+                raise InvalidField("preceding", f"edits {policy.name} a second time")
+            if len(edits) == MAX_ASSUMED_POLICIES:
+                raise InvalidField(
+                    "preceding", f"has more than {MAX_ASSUMED_POLICIES} related edits"
+                )
+            edits[policy.name] = policy if each.HasField("spec") else None
+        return edits
+
+    def _access(self, request: Any, caller: Caller, domains: set[str]) -> Access:
+        """Returns what a plan for edits in `domains` may reveal. Raises `AccessDenied` unless all are readable."""
+        authorizer = self._replica.authorizer
+        require_viewer = partial(authorizer.require, Role.VIEWER, method_of(request), caller)
+        for each in sorted(domains):
+            require_viewer(each)
+        may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, each) for each in domains)
+        return Access(authorizer.sees(caller), require_viewer, may_write)
 
     async def preview_node(
         self, request: policy_pb2.PreviewNodeRequest, caller: Caller

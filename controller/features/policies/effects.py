@@ -1,6 +1,6 @@
 """Computes which values of which nodes a policy edit would change (decision 165). Nothing is written.
 
-Nodes with the same inputs form a group, and only one node of each group is read.
+Only the nodes that `sampling.py` chooses are read.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from functools import cache, partial
 from typing import Final, NamedTuple
 
@@ -16,24 +16,29 @@ import numpy as np
 
 from controller.features.policies.preview import with_policy
 from controller.features.policies.risks import NodeUpdate
+from controller.features.policies.sampling import Candidates
 from controller.features.policies.vulnerabilities import release_changes
+from controller.features.rollouts.plan import listed
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.record import owner_of
 from controller.fleet.audit.changes import changes_between, cut
 from controller.fleet.configuration_drift import spell_path
-from controller.fleet.desired.effective import EffectiveState, PolicyAt, policies_at
+from controller.fleet.desired.effective import EffectiveState, GovernedField, PolicyAt, policies_at
 from controller.fleet.desired.release_review import ReleaseChange
 from controller.fleet.desired.sources import deciding
+from controller.fleet.documents import Keys
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.drift_cache import UNSHARED
 from federation.state.state import State
 from souverix.formatting import counted
 from souverix.v1 import policy_pb2
 
-#: Maximum number of nodes to read. Each takes about a millisecond, and other calls are served in between.
-MAX_SAMPLES: Final = 4000
+#: Maximum number of nodes to read, by default and on request. Each takes about half a millisecond.
+MAX_SAMPLES: Final = 200
+MAX_THOROUGH_SAMPLES: Final = 4000
 
 #: Time limit for reading them, so that a busy controller answers before the client gives up.
 MAX_READING_S: Final = 4.0
@@ -46,8 +51,19 @@ MAX_EFFECTS: Final = 100
 MAX_NAMED: Final = 20
 MAX_WARNINGS: Final = 20
 
-#: An odd multiplier with well-mixed bits, for hashing columns.
-_MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
+#: Policy edits by resource name. None deletes the policy.
+Edits = Mapping[str, PolicyAt | None]
+
+
+class Access(NamedTuple):
+    """What a plan may reveal to its caller."""
+
+    #: Returns whether the caller may read a domain.
+    sees: Callable[[str], bool]
+    #: Raises `AccessDenied` unless the caller may read a domain.
+    require_viewer: Callable[[str], None]
+    #: Whether the caller could make the edits, and then read the inherited values that they uncover.
+    may_write: bool
 
 
 class _Effect(NamedTuple):
@@ -57,33 +73,10 @@ class _Effect(NamedTuple):
     overruled_by: str = ""
 
 
-async def groups_in(columns: NodeColumns, rows: Rows, outdated: Collection[str]) -> list[Rows]:
-    """Returns the largest groups of equal nodes among `rows`. `outdated` are the subjects whose rows are stale."""
-    inputs = columns.column("inputs")
-    is_alone = inputs == UNSHARED
-    is_alone[columns.ids.rows_of([each.partition("/")[2] for each in outdated])] = True
-    hashes = inputs.view(np.uint64)[::2] * _MIXER
-    for name in ("domain", "tags", "release", "installed"):
-        hashes += columns.column(name).astype(np.uint64)
-        hashes *= _MIXER
-    hashes[is_alone] = np.flatnonzero(is_alone)
-
-    def largest() -> list[Rows]:
-        ordered = rows[np.argsort(hashes[rows])]
-        keys = hashes[ordered]
-        starts = np.flatnonzero(np.r_[True, keys[1:] != keys[:-1]])
-        sizes = np.diff(starts, append=len(rows))
-        chosen = np.c_[starts, sizes][np.argsort(-sizes)[:MAX_SAMPLES]]
-        return [np.sort(ordered[start : start + size]) for start, size in chosen.tolist() if size]
-
-    return await asyncio.to_thread(largest)
-
-
 class Effects:
     """The effects of replacing the policy `name` with `written`, or of deleting it if `written` is None.
 
-    `sees` returns whether the caller may read a domain. `check_uncovered` receives each policy that would start to
-    apply to a node, and raises an error if the caller may not read it.
+    The `preceding` edits are assumed to have reached all nodes.
     """
 
     def __init__(
@@ -91,40 +84,56 @@ class Effects:
         state: State,
         name: str,
         written: PolicyAt | None,
-        sees: Callable[[str], bool],
-        check_uncovered: Callable[[PolicyAt], None],
+        *,
+        preceding: Edits,
+        candidates: Candidates,
+        access: Access,
     ) -> None:
-        self._state, self._name, self._written = state, name, written
-        self._sees, self._check_uncovered = sees, check_uncovered
+        self._state, self._name, self._candidates, self._access = state, name, candidates, access
+        self._preceding, self._edits = preceding, {**preceding, name: written}
+        self._policies: dict[Hashable, list[PolicyAt]] = {}
         self._assignments = cache(
             partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
         )
-        self._examined_count = self._changed_count = 0
+        self._unexamined_count, self._changed_count = len(candidates.rows), 0
         self._effects: Counter[_Effect] = Counter()
         self._warnings: Counter[str] = Counter()
         self._examples: dict[_Effect | str, list[str]] = {}
-        #: The groups of nodes that would be updated, by domain.
-        self.updated: dict[str, list[Rows]] = {}
+        self._not_updated = [np.empty(0, np.int64)]
+        self._ignored_components: set[str] = set()
+        self._updated_components: set[str] = set()
         #: The number of nodes for each change of release.
         self.releases: Counter[ReleaseChange] = Counter()
 
-    async def examine(self, columns: NodeColumns, groups: Collection[Rows]) -> None:
-        """Reads one node of each group, until a limit is reached."""
+    async def examine(self, columns: NodeColumns, *, is_thorough: bool) -> None:
+        """Reads one node of each group, until a limit is reached. Raises `AccessDenied`."""
+        unwritten = [each for each in self._edits.values() if each]
+        groups = await self._candidates.groups(
+            unwritten, MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
+        )
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
         for rows in groups:
             await asyncio.sleep(0)
-            ids = [each.decode() for each in columns.ids.column(rows[:MAX_NAMED])]
+            ids = [each.decode() for each in columns.ids.column(rows[:MAX_NAMED]).tolist()]
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
             if node is not None and self._state.authority.is_within(node.home.domain, owner):
                 self._add(self._assignments(node.home.domain).of(subject), rows, ids)
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
 
+    def updated_rows(self) -> Rows:
+        """Returns the nodes that would be updated, including all candidates that were not examined."""
+        return np.setdiff1d(
+            self._candidates.rows, np.concatenate(self._not_updated), assume_unique=True
+        )
+
     def response(self) -> policy_pb2.PreviewPolicyResponse:
         """Returns the effects and warnings that `examine` has found."""
         effects = self._effects
         reply = policy_pb2.PreviewPolicyResponse(
-            examined_node_count=self._examined_count,
+            node_count=self._candidates.subtree_node_count,
+            examined_node_count=self._candidates.subtree_node_count - self._unexamined_count,
+            obstacles=self._unknown_components(),
             changed_node_count=self._changed_count,
             effect_count=len(effects),
         )
@@ -135,51 +144,99 @@ class Effects:
             )
         for warning, count in self._warnings.most_common(MAX_WARNINGS):
             nodes = f"{count} nodes, such as" if count > 1 else "node"
+            if self._unexamined_count:
+                nodes = f"at least {nodes}"
             reply.warnings.append(f"{nodes} {self._examples[warning][0]}: {warning}")
         if (omitted := len(self._warnings) - MAX_WARNINGS) > 0:
             reply.warnings.append(f"{counted(omitted, 'more warning')} omitted")
         return reply
 
+    def _unknown_components(self) -> Iterator[str]:
+        """Yields an obstacle for each component that no node has or would install, which suggests a typo."""
+        if ignored := self._ignored_components - self._updated_components:
+            known = self._candidates.components()
+            hint = f"; the nodes have {listed(sorted(known))}" if known else ""
+            for name in sorted(ignored - known):
+                yield f"no selected node has the component {name}: correct the name, or declare an updater{hint}"
+
     def _add(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
-        old, new = node.desired, self._merge(node, pinned=())
-        for policy in new.policies:
-            if policy not in old.policies:
-                self._check_uncovered(policy)
+        old, new = before, after = self._merge_both(node, pinned=())
+        if behind := node.behind():
+            before, after = self._merge_both(node, pinned=behind)
         changes = [
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old.desired, new.desired)
         ]
-        behind = node.behind()
-        update = NodeUpdate(node, self._merge(node, pinned=behind) if behind else new, self._sees)
+        update = NodeUpdate(node, before, after, self._access.sees)
         effects = dict.fromkeys((*changes, *_overruled(self._name, new)), len(rows))
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
-        self._examined_count += len(rows)
+        self._unexamined_count -= len(rows)
         self._changed_count += len(rows) if changes else 0
         self._effects.update(effects)
         self._warnings.update(warnings)
         for key in effects.keys() | warnings.keys():
             self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_NAMED]
-        if update.components:
-            self.updated.setdefault(node.domain, []).append(rows)
-            self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
+        self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
+        self._ignored_components |= update.ignored
+        self._updated_components.update(each.name for each in update.components)
+        if not update.components:
+            self._not_updated.append(rows)
 
-    def _merge(self, node: AssignedNode, pinned: Collection[str]) -> EffectiveState:
-        """Merges the edit with the node's revisions of the `pinned` policies, and the current ones of the others."""
-        assignments = node.assignments
-        policies = policies_at(
-            (
-                history,
-                assignments.revision(name, node.pinned(name))
-                if name in pinned
-                else history.current,
+    def _merge_both(
+        self, node: AssignedNode, pinned: Collection[str]
+    ) -> tuple[EffectiveState, EffectiveState]:
+        """Returns a node's state before and after the edit. The `pinned` policies stay at the node's revisions."""
+        present = node.effective if pinned else node.desired
+        pins = {name: node.pinned(name) for name in pinned}
+
+        def merge(edits: Edits) -> EffectiveState:
+            policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
+            merged = node.declaration.merge(policies, node.assignments.supply_policy)
+            self._check_uncovered(present, merged)
+            return merged
+
+        return merge(self._preceding) if self._preceding else present, merge(self._edits)
+
+    def _policies_with(
+        self, assignments: Assignments, pins: Mapping[str, str], edits: Edits
+    ) -> list[PolicyAt]:
+        """Returns the policies on a domain's path: as edited, or else as pinned, or else the current revisions."""
+        key = assignments.domain, tuple(pins.items()), tuple(edits)
+        if key not in self._policies:
+            policies = policies_at(
+                (
+                    history,
+                    assignments.revision(name, pins[name]) if name in pins else history.current,
+                )
+                for name, history in assignments.histories.items()
+                if name not in edits
             )
-            for name, history in assignments.histories.items()
-            if name != self._name
-        )
-        if self._written:
-            policies = with_policy(self._state, policies, self._written)
-        return node.declaration.merge(node.declaration.select(policies), assignments.supply_policy)
+            for each in edits.values():
+                if each and self._state.authority.is_within(assignments.domain, each.domain):
+                    policies = with_policy(self._state, policies, each)
+            self._policies[key] = policies
+        return self._policies[key]
+
+    def _check_uncovered(self, present: EffectiveState, assumed: EffectiveState) -> None:
+        """Raises `AccessDenied` if `assumed` reveals policies or values that the caller could not read otherwise."""
+        access = self._access
+        for policy in assumed.policies:
+            if policy not in present.policies and (policy.spec.tags or not access.may_write):
+                access.require_viewer(policy.domain)
+        if not (access.may_write or all(access.sees(each.domain) for each in assumed.policies)):
+            for source, _, _ in sorted(_policy_values(assumed) - _policy_values(present)):
+                access.require_viewer(owner_of(source))
+
+
+def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, Keys]]:
+    """Returns the source, field and key path of each value that a policy decides."""
+    return {
+        (each.source, field, keys)
+        for field, contributions in effective.contributions.items()
+        for keys, each in deciding(contributions).items()
+        if is_policy(each.source)
+    }
 
 
 def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.edits import domain_views
+from controller.fleet.revisions.approvals import approval_domains
+from controller.fleet.revisions.edits import domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollout.controls import undo_target
 from controller.fleet.rollout.gates import why_changed, why_unapproved
+from federation.state.state import State
 from souverix.v1 import policy_pb2
 
 
@@ -40,6 +44,23 @@ def revision_message(
         is_undo_target=revision is undo_target(history),
         emergency_reason=marks.emergency.reason if marks.emergency else "",
     )
+
+
+def revision_obstacles(
+    state: State, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
+) -> Iterator[str]:
+    """Yields what a user would still have to do after an edit, or after a deletion if `spec` is None."""
+    last, latest = history.last_spec, history.latest
+    if spec and history.spec and is_same_revision(spec, last):
+        if latest and latest.is_paused:
+            status = "aborted" if latest.is_aborted else "paused"
+            yield f"the edit creates no revision, and revision {latest.id} remains {status}"
+        if spec.strategy == last.strategy:
+            return
+    if last.strategy.needs_approval or (spec and spec.strategy.needs_approval):
+        yield "the strategy requires another user's approval"
+    for domain in approval_domains(state, history.owner):
+        yield f"domain {domain} requires another user's approval"
 
 
 def _state_of(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
 
 from google.protobuf.struct_pb2 import Struct
 
+from controller.features.rollouts.plan import listed
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import spell_path
@@ -16,38 +16,41 @@ from controller.fleet.supply.applications import why_impossible
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade
 
-#: Maximum number of keys, versions or domains in one warning.
-MAX_LISTED: Final = 8
-
 
 class NodeUpdate:
-    """The update of a node from its assigned state to `after`. `sees` returns whether the caller may read a domain."""
+    """The update of a node from `before` to `after`. `sees` returns whether the caller may read a domain."""
 
     def __init__(
-        self, node: AssignedNode, after: EffectiveState, sees: Callable[[str], bool]
+        self,
+        node: AssignedNode,
+        before: EffectiveState,
+        after: EffectiveState,
+        sees: Callable[[str], bool],
     ) -> None:
         self._node, self._sees, self._supply_policy = node, sees, node.assignments.supply_policy
-        self._before, self._declared = node.rendered, after.desired.components
+        self._was_declared, self._declared = before.desired.components, after.desired.components
+        self._before = render(before, node.report.actual, self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
         self._differing = sorted(
             name
             for name, spec in self._after.components.items()
             if self._before.components.get(name) != spec
         )
+        expected = node.expected(self._after, self._differing)
         #: The components that the node would update.
-        self.components = [
-            each for each in node.expected(self._after, self._differing) if not node.runs(each)
-        ]
+        self.components = [each for each in expected if not node.runs(each)]
+        #: The changed components that the node ignores, because it neither has them nor can install them.
+        self.ignored = set(self._differing) - {each.name for each in expected}
 
     def warnings(self) -> Iterator[str]:
         """Yields what will not work, and what a rollback could not restore."""
         report = self._node.report
         for name, reason in self._after.guarded.items():
-            if self._node.effective.desired.components.get(name) != self._declared[name]:
+            if self._was_declared.get(name) != self._declared[name]:
                 yield f"{name} will not be updated: {reason}"
         for name in self._differing:
             spec = self._after.components[name]
-            if report.expectation(name, spec) is None:
+            if name in self.ignored:
                 yield f"{name} is not installed, and no updater is declared for it"
             elif spec.updater and (reason := why_impossible(report.actual, name, spec.updater)):
                 yield f"{name} will not be updated: {reason}"
@@ -110,13 +113,6 @@ class NodeUpdate:
         artifacts.sort(key=lambda each: each.write.stamp, reverse=True)
         versions = listed(each.claim.version for each in artifacts)
         return f"artifacts exist for {versions}" if versions else "see `get artifacts`"
-
-
-def listed(names: Iterable[str]) -> str:
-    """Joins the first distinct names, and counts the rest."""
-    distinct = list(dict.fromkeys(names))
-    more = f" and {len(distinct) - MAX_LISTED} more" if len(distinct) > MAX_LISTED else ""
-    return ", ".join(distinct[:MAX_LISTED]) + more
 
 
 def _has_value(document: Struct, keys: Keys) -> bool:

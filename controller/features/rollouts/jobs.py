@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import numpy as np
+
+from controller.auth.caller import Caller
+from controller.features.nodes.reads import snapshot_of
+from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.status import rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.command.issuing import check_action
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.resource import ResourceKind
+from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.rollout.jobs import DAY_MS, MAX_TTL_MS, job_of
+from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
+from controller.readmodel.filter import rollout_filter
+from controller.replica.node_rules import freshness_of
+from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
+from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
 from federation.events.aspects import JOB
@@ -40,3 +52,36 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             set_time(resource.expire_time, job.expire_ms)
         if status := rollout_message(facts, resource.name):
             resource.rollout.CopyFrom(status)
+
+    async def preview_job(
+        self, request: job_pb2.PreviewJobRequest, caller: Caller
+    ) -> job_pb2.PreviewJobResponse:
+        """Plans a job without creating it. Raises `InvalidWrite`, `NotFound`."""
+        state, replica, spec = self._state, self._replica, request.spec
+        domain, _ = self.kind.named(request.name)
+        check_enums(request)
+        self._validate(spec)
+        check_domain(state, domain)
+        await replica.nodes.caught_up()
+        subtree = state.authority.subtree_of(domain)
+        snapshot = snapshot_of(replica, freshness_of(replica), subtree)
+        rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
+        rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
+        topmost = replica.authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+        plan, obstacles = plan_rollout(
+            state,
+            snapshot,
+            request.name,
+            spec.strategy,
+            rows,
+            override_domain=topmost if spec.override_constraints else None,
+        )
+        if spec.strategy.needs_approval or (
+            names_software(spec.action) and approval_domains(state, domain)
+        ):
+            obstacles.append("the job requires another user's approval")
+        warnings = [
+            *filter_warnings(state, domain, spec.strategy, spec.node_filter),
+            *coverage_warnings(replica, domain),
+        ]
+        return job_pb2.PreviewJobResponse(plan=plan, obstacles=obstacles, warnings=warnings)

@@ -113,11 +113,3 @@ def is_permitted(
     if is_emergency:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
     return may_be_updated(snapshot, rows, levels, obeys_windows=obeys_windows)
-
-
-def can_start(
-    snapshot: Snapshot, rows: Rows, strategy: RolloutStrategy, owner: str, levels: Sequence[Level]
-) -> Mask:
-    """Returns which nodes could start a new revision of a policy of `owner` now, given an open wave and a slot."""
-    able = is_reachable(snapshot, rows) & rollout_filter(strategy.condition, owner)(snapshot, rows)
-    return able & is_permitted(snapshot, rows, levels, is_emergency=False)

@@ -15,6 +15,7 @@ import click
 
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, Declaration, file_of, read_declarations
+from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import plan_lines
 from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
 from souverix.cli.commands.fleet_rollouts import blockers_of, preview_of, unfinished_rollouts
@@ -35,6 +36,12 @@ MAX_VALUE_LENGTH = 120
 
 #: What is done with a resource, with its sign and colour.
 ACTIONS = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
+
+#: The kinds of resources, other than policies, that a plan depends on.
+_PLAN_INPUTS = [KINDS[each] for each in ("domain", "supplyPolicy", "artifact", "node")]
+
+#: The states that a rollout does not leave without a user's action.
+_STOPPED = (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 _diff_options = combined(
     option(
@@ -58,20 +65,23 @@ _diff_options = combined(
 
 @click.command("diff", cls=Verb)
 @_diff_options
-def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
+@option("--thorough", "Examine up to 4,000 distinct nodes for each plan. Default: 200.")
+def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: bool) -> None:
     """Show what `apply` would change, field by field. Exit code 9: something would change; 0: nothing would.
 
     Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are listed
-    too, but do not affect the exit code.
+    too. Exit code 11: nothing would change, but a rollout is paused or aborted.
 
     \b
     souverixctl diff -f fleet/
     """
     owner, declared = read_declarations(path)
     changes = plan(session, owner, declared, prune=prune, take_over=take_over)
-    _show(session, declared, changes)
+    rollouts = _show(session, declared, changes, thorough=thorough)
     if changes:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
+    if any(each.state in _STOPPED for each in rollouts):
+        raise click.exceptions.Exit(ExitCode.STOPPED)
 
 
 @click.command("apply", cls=Verb)
@@ -87,6 +97,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     A document such as `owner: network-team` names the owner of all resources in the files. They get the label
     souverix/owner. --prune deletes only resources with this label, and files of other owners cannot change them.
     A policy is pruned only when the other policies of its domain that declare the same components are complete.
+    The command waits neither for rollouts nor for such a prune, and they do not affect its exit code.
 
     If somebody else changes a resource meanwhile, that resource is refused. The others are still applied, and the exit
     code is 1. You can then repeat the command.
@@ -182,15 +193,21 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         )
 
 
-def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[Change]) -> None:
-    """Prints the changes with their plans, and the unchanged policies that have not reached all of their nodes."""
+def _show(
+    session: Session,
+    declared: Sequence[Declaration],
+    changes: Sequence[Change],
+    *,
+    thorough: bool = False,
+) -> list[rollout_pb2.Rollout]:
+    """Prints the changes with their plans. Also prints and returns the unfinished rollouts of unchanged policies."""
     output, documents = session.output, []
     for change in changes:
         if change.closes_conflict:
             output.warn(
                 f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
             )
-        fields, lines = _consequences(session, change, changes)
+        fields, lines = _consequences(session, change, changes, thorough=thorough)
         documents.append(
             {"action": change.action, "resource": change.subject, "fields": change.values} | fields
         )
@@ -202,7 +219,7 @@ def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[C
     rollouts = unfinished_rollouts(session, declared, changes)
     if not output.is_table:
         output.document({"changes": documents, "rollouts": list(map(as_document, rollouts))})
-        return
+        return rollouts
     for rollout in rollouts:
         output.line(styled(f"! policy {scoped_id(rollout)}: {_describe(rollout)}", "yellow"))
     if counts := Counter(change.action for change in changes):
@@ -213,25 +230,34 @@ def _show(session: Session, declared: Sequence[Declaration], changes: Sequence[C
             if rollouts
             else "the fleet is as the files say"
         )
-    if len(changes) > 1 and any("preview" in each for each in documents):
-        output.note("each plan ignores the other changes")
+    return rollouts
 
 
 def _consequences(
-    session: Session, change: Change, changes: Sequence[Change]
+    session: Session, change: Change, changes: Sequence[Change], *, thorough: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Returns what blocks a change, or else its plan, both as JSON fields and as lines of text."""
+    """Returns what blocks a change, and its plan, both as JSON fields and as lines of text."""
     if change.obstacle:
         return {"obstacle": change.obstacle.message}, [f"not possible: {change.obstacle.message}"]
+    fields, lines = dict[str, Any](), list[str]()
+    if change.kind is not POLICIES:
+        return fields, lines
     if blockers := blockers_of(session, change, changes):
-        return {"waitingFor": blockers}, [_waiting_to_prune(blockers)]
+        fields["waitingFor"] = blockers
+        lines.append(_waiting_to_prune(blockers))
+    earlier = changes[: changes.index(change)]
     try:
-        preview = preview_of(session, change)
-    except (
-        Refused
-    ) as error:  # For example, the user is only a viewer, or the domain does not exist yet.
-        return {"previewError": error.message}, [f"plan: unknown ({error.message})"]
-    return ({"preview": as_document(preview)}, list(plan_lines(preview))) if preview else ({}, [])
+        preview = preview_of(session, change, earlier, blockers, thorough=thorough)
+    except Refused as error:  # For example, the domain does not exist yet.
+        fields["previewError"] = error.message
+        return fields, [*lines, f"plan: unknown ({error.message})"]
+    fields["preview"] = as_document(preview)
+    lines += plan_lines(preview)
+    if ignored := [each.subject for each in changes if each.kind in _PLAN_INPUTS]:
+        more = f" and {len(ignored) - 1} more" if ignored[1:] else ""
+        fields["previewIgnores"] = ignored
+        lines.append(f"note: the plan ignores the changes to {ignored[0]}{more}")
+    return fields, lines
 
 
 def _field_lines(change: Change) -> Iterator[str]:

@@ -14,20 +14,35 @@ from souverix.client.rollouts import prune_blockers
 from souverix.v1 import policy_pb2, rollout_pb2
 
 
-def preview_of(session: Session, change: Change) -> policy_pb2.PreviewPolicyResponse | None:
-    """Returns the plan of a policy change, or None for other changes.
+def preview_of(
+    session: Session,
+    change: Change,
+    earlier: Sequence[Change],
+    blockers: Sequence[str],
+    *,
+    thorough: bool,
+) -> policy_pb2.PreviewPolicyResponse:
+    """Returns the plan of a policy change, assuming that the `earlier` changes and its `blockers` are complete.
 
     Raises BadInput if the policy is invalid, and Refused if the controller cannot plan it.
     """
-    if change.kind is not POLICIES:
-        return None
+    preceding = {
+        each.name: each.after for each in earlier if each.kind is POLICIES and not each.obstacle
+    }
+    for name in sorted(set(blockers) - {each.name for each in earlier}):
+        _, preceding[name] = POLICIES.fetch(session, name)
     request = policy_pb2.PreviewPolicyRequest(
-        name=change.name, spec=change.after and change.after.spec
+        name=change.name, spec=change.after and change.after.spec, thorough=thorough
     )
+    for name, policy in preceding.items():
+        request.preceding.add(name=name, spec=policy and policy.spec)
     try:
         return session.connection.call(request)
     except Refused as error:
-        if error.code is not StatusCode.INVALID_ARGUMENT:
+        if (
+            error.code is not StatusCode.INVALID_ARGUMENT
+            or error.metadata.get("field") == "preceding"
+        ):
             raise
         raise BadInput(
             f"{change.subject} is invalid: {error.message}", "correct its file; nothing was changed"

@@ -79,6 +79,8 @@ class _Calls:
 
     def call(self, request: Any) -> Any:
         if not hasattr(request, "request_id") or (self._write_id and request.validate_only):
+            if isinstance(request, policy_pb2.PreviewPolicyRequest):
+                request.thorough = True  # The user confirms the exact number of changed nodes.
             reply = self._wait(self._client.call(request))
             if isinstance(reply, policy_pb2.PreviewPolicyResponse):
                 self._outcome.plan = reply

@@ -191,7 +191,7 @@ def test_redis_follows_its_file(fleet: Fleet) -> None:
     fleet.edit('"2.0"', '"3.0"')
     rollout.reaches("ABORTED", succeeded=2, unchanged=1)
     assert (fleet.versions("fresh"), fleet.process_ids()[1:]) == (["2.0"] * 3, others)
-    assert "degraded" in fleet.diff()
+    assert "degraded" in fleet.diff(ExitCode.STOPPED)
 
     # Neither the revert nor a rename restarts a server.
     running = fleet.process_ids()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from souverix.cli import options
+from souverix.cli.commands.fleet.policy_plan import preview_job
 from souverix.cli.commands.fleet.rollout_views import updated_share
 from souverix.cli.commands.fleet.strategy import strategy_options
 from souverix.cli.output.table import Minor, Wide
@@ -61,6 +62,7 @@ JOBS = Resource(
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
         options.own_labels_option,
     ),
+    preview=preview_job,
     node_impact=NodeImpact(
         methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter
     ),

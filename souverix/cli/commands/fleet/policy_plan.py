@@ -1,15 +1,15 @@
-"""Prints the plan of a policy edit: the nodes that it would update, and what may go wrong."""
+"""Prints the plan of a policy edit or a job: the nodes that it would update, and what may go wrong."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from souverix.cli import options
 from souverix.cli.output.times import seconds_of
 from souverix.cli.session import Session
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.formatting import counted, format_whole_duration
-from souverix.v1 import plan_pb2, policy_pb2
+from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
 #: Maximum number of domains in a printed plan. JSON and YAML contain all of them.
 MAX_DOMAINS = 10
@@ -21,33 +21,46 @@ def preview_write(
     after: policy_pb2.Policy | None,
     is_dry_run: bool,
 ) -> None:
-    """Prints the plan for a dry run, or else only the warnings about a staged policy. Raises Refused.
+    """Prints the plan for a dry run, or else only what may go wrong. Raises Refused.
 
     `before` is None for a creation, and `after` for a deletion.
     """
     policy = after or before
-    if policy is None or not (is_dry_run or policy.spec.HasField("strategy")):
+    if policy is None:
         return
-    request = policy_pb2.PreviewPolicyRequest(name=policy.name, spec=after.spec if after else None)
-    preview = session.connection.call(request)
-    if is_dry_run and session.output.is_table:
-        for line in plan_lines(preview):
-            session.output.line(line)
-    else:
-        for warning in (*preview.obstacles, *preview.warnings):
-            session.output.warn(warning)
+    shows_warnings = is_dry_run or policy.spec.HasField("strategy")
+    # Nodes ignore a mistyped component that has no updater, so only the plan reveals the typo.
+    components = after.spec.components.values() if after else ()
+    if shows_warnings or any(each.target_version and not each.updater for each in components):
+        request = policy_pb2.PreviewPolicyRequest(
+            name=policy.name, spec=after.spec if after else None
+        )
+        preview = session.connection.call(request)
+        problems = [*preview.obstacles, *(preview.warnings if shows_warnings else ())]
+        _print(session, plan_lines(preview), problems, is_dry_run)
+
+
+def preview_job(
+    session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool
+) -> None:
+    """Prints the plan of a new job for a dry run, or else only what may go wrong. Raises Refused."""
+    preview = session.connection.call(job_pb2.PreviewJobRequest(name=job.name, spec=job.spec))
+    lines = [*_rollout_lines(preview.plan, "runs on"), *_problem_lines(preview)]
+    _print(session, lines, [*preview.obstacles, *preview.warnings], is_dry_run)
 
 
 def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     """Yields a plan as lines of text."""
+    unexamined = preview.node_count - preview.examined_node_count
+    bound = " at most" if unexamined else ""
     if preview.HasField("plan"):
-        yield from _rollout_lines(preview.plan)
-    elif preview.changed_node_count:
-        yield f"plan: changes the desired state of {counted(preview.changed_node_count, 'node')} at once"
+        yield from _rollout_lines(preview.plan, f"updates{bound}")
+    elif changed := preview.changed_node_count + unexamined:
+        yield f"plan: changes the desired state of{bound} {counted(changed, 'node')} at once"
     else:
         yield "plan: changes no node"
-    if preview.examined_node_count < preview.node_count:
-        yield f"warning: the plan covers only {preview.examined_node_count} of {preview.node_count} nodes"
+    if unexamined:
+        yield f"warning: the plan includes {counted(unexamined, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overruled_by:
             sources = {"node": "a node override", "supply": "the supply policy"}
@@ -61,16 +74,33 @@ def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
             heading += f", by advisories up to {change.feed_time.ToDatetime():%Y-%m-%d}"
         yield f"{heading}:"
         yield from (f"  {line}" for line in vulnerability_lines(change))
+    yield from _problem_lines(preview)
+
+
+def _print(
+    session: Session, lines: Iterable[str], problems: Iterable[str], is_dry_run: bool
+) -> None:
+    if is_dry_run and session.output.is_table:
+        for line in lines:
+            session.output.line(line)
+    else:
+        for problem in problems:
+            session.output.warn(problem)
+
+
+def _problem_lines(
+    preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse,
+) -> Iterator[str]:
     yield from (f"obstacle: {obstacle}" for obstacle in preview.obstacles)
     yield from (f"warning: {warning}" for warning in preview.warnings)
 
 
-def _rollout_lines(plan: plan_pb2.RolloutPlan) -> Iterator[str]:
+def _rollout_lines(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
     if not plan.domains:
-        yield "plan: updates no node"
+        yield f"plan: {verb} no node"
         return
     nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
-    yield f"plan: updates {nodes} in about {format_whole_duration(seconds_of(plan.estimated_duration))}"
+    yield f"plan: {verb} {nodes} in about {format_whole_duration(seconds_of(plan.estimated_duration))}"
     for number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {number}{name}: {_describe_nodes(wave)}"

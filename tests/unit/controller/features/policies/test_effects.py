@@ -65,6 +65,12 @@ async def preview(served: Controller, name: str = NAME, by: Any = ALICE, **field
     )
 
 
+async def assert_denied(served: Controller, name: str, by: Any, **fields: Any) -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await preview(served, name, by, **fields)
+    assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
 async def test_a_preview_names_what_the_write_then_changes(served: Controller) -> None:
     def desired(node: str) -> Any:
         return effective_state(served.replica.state, "zone", f"nodes/{node}").desired
@@ -130,10 +136,54 @@ async def test_it_shows_no_secret_and_no_policy_that_the_caller_may_not_read(
     await write(served, Key("zone", "policies/p", POLICY), secret)
     assert [each.old_value for each in (await preview(served)).effects] == ['"(hidden)"']
     await create(served, "domains/zone/policies/q", components=app("1"))
-    for name, by in (("domains/zone/policies/q", ALICE), (NAME, OLGA)):
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await preview(served, name, by)
-        assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    await assert_denied(served, "domains/zone/policies/q", ALICE)
+    await assert_denied(
+        served,
+        NAME,
+        ALICE,
+        spec={"enforced": True},
+        preceding=[{"name": "domains/zone/policies/q"}],
+    )
+    await assert_denied(served, NAME, ALICE, preceding=[{"name": "domains/region/policies/q"}])
+
+
+async def test_only_a_user_who_may_edit_sees_the_inherited_values_that_an_edit_uncovers(
+    served: Controller,
+) -> None:
+    await create(served, "domains/global/policies/base", components=app("1", {"a": "upstream"}))
+    await create(served, NAME, components=app(configuration={"a": "local"}))
+
+    shown = await preview(served, by=OLGA, spec={"components": app("2", {"a": "new"})})
+    assert shown.changed_node_count == 4
+    assert "upstream" not in str(shown)
+    await assert_denied(served, NAME, OLGA)
+    await assert_denied(
+        served,
+        "domains/zone/policies/guess",
+        OLGA,
+        spec={"components": app(configuration={"a": "guess"})},
+        preceding=[{"name": NAME}],
+    )
+    assert "upstream" in str(await preview(served, by=ALICE))
+
+
+async def test_equal_nodes_share_a_sample_unless_their_domains_have_different_policies(
+    served: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def counts(**fields: Any) -> tuple[int, int]:
+        spec = {"components": app("1"), "tags": ["edge"]}
+        shown = await preview(served, "domains/global/policies/p", ADMIN, spec=spec, **fields)
+        return shown.changed_node_count, shown.node_count - shown.examined_node_count
+
+    monkeypatch.setattr(effects, "MAX_SAMPLES", 1)
+    for domain in ("region", "zone"):
+        await add_node(served, f"in-{domain}", domain, spec={"tags": ["edge", domain]})
+    assert await counts() == (2, 0)
+
+    local = {"components": app("7")}
+    assert await counts(thorough=True, preceding=[{"name": NAME, "spec": local}]) == (1, 0)
+    await create(served, NAME, **local)
+    assert await counts(thorough=True) == (1, 0)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SAMPLES", 1), ("MAX_READING_S", 0)])
@@ -142,5 +192,5 @@ async def test_it_counts_the_nodes_that_it_has_not_examined(
 ) -> None:
     monkeypatch.setattr(effects, limit, value)
     shown = await preview(served, spec={"components": app("1")})
-    assert (shown.changed_node_count, shown.examined_node_count, shown.node_count) == (3, 3, 6)
+    assert (shown.changed_node_count, shown.examined_node_count, shown.node_count) == (4, 5, 6)
     assert not (await preview(served, "domains/other/policies/p", spec={})).ByteSize()

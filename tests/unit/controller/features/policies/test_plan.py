@@ -11,6 +11,7 @@ import pytest
 
 from controller.features.policies import effects
 from federation.events.aspects import ACTUAL_STATE
+from souverix.cli.commands.fleet.policy_plan import plan_lines
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.components import APP, app, running_app
@@ -128,13 +129,14 @@ async def test_a_mistyped_version_or_component_is_reported(controller: Controlle
 
 async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Controller) -> None:
     await add(controller, "ahead", "3.0")
+    await add(controller, "unpinned")
     await add(controller, "pinned", verification={"pinned": True})
     assert await warnings(controller) == {
         f"node ahead: {DOWNGRADE}",
         "node pinned: no rollback to app 1.0: it has no artifact, and the node has pinned signers",
     }
     undeclared = (
-        "2 nodes, such as ahead: no rollback to modem 1.1: no policy or override declares it"
+        "3 nodes, such as ahead: no rollback to modem 1.1: no policy or override declares it"
     )
     assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
 
@@ -175,3 +177,25 @@ async def test_one_node_stands_for_all_equal_ones(
         await add(controller, node, "3.0")
     reply = await preview(controller)
     assert (waves_in(reply), reply.warnings) == ([(5, 0)], [f"2 nodes, such as y: {DOWNGRADE}"])
+
+
+async def test_a_partial_plan_finds_a_rare_downgrade_and_counts_all_nodes(
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(effects, "MAX_SAMPLES", 2)
+    for number in range(6):
+        await add(controller, f"n{number}", configuration={"site": number // 2})
+    await add(controller, "ahead", "3.0")
+    reply = await preview(controller)
+    assert reply.warnings == [f"at least node ahead: {DOWNGRADE}"]
+    assert (waves_in(reply), reply.examined_node_count) == ([(7, 0)], 3)
+    assert next(plan_lines(reply)).startswith("plan: updates at most 7 nodes")
+
+
+async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    modem = {"modem": {"target_version": "1.1"}}
+    (obstacle,) = (await preview(controller, modem)).obstacles
+    assert obstacle.endswith("the nodes have app")
+    await add(controller, "n2")
+    assert not (await preview(controller, modem)).obstacles

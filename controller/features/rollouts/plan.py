@@ -1,0 +1,117 @@
+"""Plans the rollout of a staged policy or a job: its waves, its duration, and what would stop it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import numpy as np
+
+from controller.features.rollouts.verdict import name_of, why_not_next
+from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
+from controller.fleet.desired.change_rules import freezes_above, levels_above
+from controller.fleet.rollout.strategy import budget_of, limits_of
+from controller.readmodel.filter import reads_inventory, rollout_filter
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
+from federation.state.state import State
+from souverix.v1.plan_pb2 import RolloutPlan
+from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
+
+#: Maximum number of keys, versions or domains in one warning.
+MAX_LISTED: Final = 8
+
+
+def plan_rollout(
+    state: State,
+    snapshot: Snapshot,
+    name: str,
+    strategy: RolloutStrategy,
+    rows: Rows,
+    *,
+    override_domain: str | None = None,
+) -> tuple[RolloutPlan, list[str]]:
+    """Returns the plan for updating `rows` under the policy or job `name`, and the obstacles to that rollout.
+
+    In an emergency, `override_domain` is the topmost domain whose freezes are overridden.
+    """
+    plan, obstacles, owner = RolloutPlan(), list[str](), name.split("/")[1]
+    if not len(rows):
+        return plan, obstacles
+    is_ready = is_reachable(snapshot, rows) & rollout_filter(strategy.condition, owner)(
+        snapshot, rows
+    )
+    domains = snapshot.column("domain", rows)
+    order = np.argsort(domains, kind="stable")
+    by_domain = {
+        snapshot.columns.values["domain"].values[domains[each[0]]]: each
+        for each in np.split(order, np.flatnonzero(np.diff(domains[order])) + 1)
+    }
+    for domain in state.authority.subtree_of(owner):
+        if (members := by_domain.get(domain)) is None:
+            continue
+        levels = (
+            freezes_above(state, domain, override_domain)
+            if override_domain
+            else levels_above(state, domain)
+        )
+        is_ready[members] &= is_permitted(
+            snapshot, rows[members], levels, is_emergency=bool(override_domain)
+        )
+        ready = int(is_ready[members].sum())
+        plan.domains.add(name=domain, ready=ready, deferred=len(members) - ready)
+
+    waves = Waves(name, strategy).of(snapshot, rows)
+    if not is_ready.any():
+        obstacles.append("no node can be updated now, so the rollout would wait for a canary")
+    elif not is_ready[waves == 0].any():
+        waves[is_ready.argmax()] = 0  # The rollout adds a canary by name.
+
+    node_times_s = snapshot.column("usual_update_s", rows) + limits_of(strategy).soak_ms / 1000
+    duration_s = 0.0
+    for index, wave in enumerate([*strategy.waves, None]):
+        in_wave = waves == index
+        count, ready = int(in_wave.sum()), int(is_ready[in_wave].sum())
+        plan.waves.add(name=wave.name if wave else "", ready=ready, deferred=count - ready)
+        if count:
+            duration_s += float(node_times_s[in_wave].sum()) / min(budget_of(strategy), count)
+        if wave:
+            at_best = RolloutWaveCounts(
+                succeeded=count, succeeded_domains=len(np.unique(domains[in_wave]))
+            )
+            if missing := why_not_next(wave, at_best):
+                obstacles.append(f"{name_of(wave, index)} would stop with {missing}")
+    plan.estimated_duration.FromSeconds(round(duration_s))
+    return plan, obstacles
+
+
+def filter_warnings(
+    state: State, owner: str, strategy: RolloutStrategy, node_filter: str = ""
+) -> Iterator[str]:
+    """Yields a warning if a rollout's filters read values that a subdomain does not share with `owner`."""
+    filters = (node_filter, strategy.condition, *(wave.node_filter for wave in strategy.waves))
+    domains = state.authority.subtree_of(owner) if any(map(reads_inventory, filters)) else []
+    if private := {restricting_domain(state, OBSERVATIONS, each, owner) for each in domains} - {""}:
+        yield (
+            f"a filter on firmware, reported_model or reported_serial matches no node in {listed(sorted(private))}, "
+            "where a data policy keeps these values; create the policy or job there"
+        )
+
+
+def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
+    """Yields why a replica may not know the present state of all nodes in the subtree of `owner`."""
+    freshness, tree = freshness_of(replica), replica.state.authority
+    yield from freshness.why_unknown(tree.subtree_of(owner))
+    if (outdated := replica.nodes.outdated()) is None or outdated:
+        yield "this controller is still reading some nodes"
+    if not tree.is_within(owner, freshness.own_domain):
+        yield f"only the nodes of {freshness.own_domain} and below are known here"
+
+
+def listed(names: Iterable[str]) -> str:
+    """Joins the first distinct names, and counts the rest."""
+    distinct = list(dict.fromkeys(names))
+    more = f" and {len(distinct) - MAX_LISTED} more" if len(distinct) > MAX_LISTED else ""
+    return ", ".join(distinct[:MAX_LISTED]) + more
