@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 import secrets
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
@@ -22,18 +22,19 @@ from controller.fleet.desired.effective import (
     PolicyAt,
     effective_state,
     named_policy,
+    node_declaration,
     policies_along,
     policies_at,
     policies_of_node,
     versions_in,
 )
-from controller.fleet.desired.software import stable_along
+from controller.fleet.desired.software import stable_along, written_along
 from controller.fleet.desired.sources import deciding
 from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import node_spec_of
 from controller.fleet.facts import Facts
-from controller.fleet.revisions.history import histories_in
+from controller.fleet.revisions.history import histories_in, history_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import covers
 from controller.fleet.twin.domain import live_subtree
@@ -55,6 +56,9 @@ from souverix.v1 import (
 
 #: A node: its domain and its subject.
 _Node = tuple[str, str]
+
+#: Returns one revision of each policy on a domain's path.
+_Reader = Callable[[Facts, str], list[PolicyAt]]
 
 
 class _Governed(NamedTuple):
@@ -135,7 +139,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
     if new is None:
         return
-    for node in _governed(change):
+    for node in _governed_in_any_revision(change):
         for version, component in node.versions():
             if covers(new, version, component) and new.digest not in supply_policy.digests(
                 node.policy.domain, version, component
@@ -146,7 +150,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
 def check_supply_policy(change: FactChange) -> None:
     """A supply policy or an artifact must not hold an enforced version back: a weaker one would take its place."""
     before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
-    for node in _governed(change):
+    for node in _governed_in_any_revision(change):
         for version in node.versions():
             if before.admits(node.domain, *version) and not after.admits(node.domain, *version):
                 _require_operator(change, node.policy)
@@ -189,7 +193,7 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
                 _require_operator(change, policy)
         return
     # The node can get any of these revisions, and their selectors can differ.
-    for read in (_current_at_owners, policies_along, stable_along):
+    for read in (*_IN_EFFECT, written_along):
         before = (
             policies_of_node(change.before, source, subject, _policies_along(change, source, read))
             if source
@@ -201,19 +205,37 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
                 _check_entry(change, policy, target, along)
     guarded = {policy.name: policy for policy in current if _is_guarded(change, policy)}
     if source and guarded:
-        lost = _effects(change, change.before, source) - _effects(change, change.after, target)
-        for name in sorted(guarded.keys() & {name for name, _ in lost}):
-            _require_operator(change, guarded[name])
+        for read in _IN_EFFECT:
+            had = _effects(change, change.before, source, read)
+            lost = had - _effects(change, change.after, target, read)
+            for name in sorted(guarded.keys() & {name for name, _ in lost}):
+                _require_operator(change, guarded[name])
 
 
-def _effects(change: FactChange, facts: Facts, domain: str) -> set[tuple[str, str]]:
+def _effects(change: FactChange, facts: Facts, domain: str, read: _Reader) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
-    effective = effective_state(facts, domain, change.key.subject, _policies_along(change, domain))
-    effects = {(policy.name, "applies") for policy in effective.policies}
+    subject = change.key.subject
+    effective = effective_state(facts, domain, subject, _policies_along(change, domain, read))
+    node, effects = node_declaration(facts, domain, subject), set()
+    for policy in effective.policies:
+        effects.add((policy.name, f"revision {policy.revision} applies"))
+        if node.matches(policy.spec) or not _has_namesake(facts, policy, domain):
+            effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():
         decided = [*deciding(values).items(), *(((), e) for e in values[-1:] if not e.merges)]
         effects |= {(value.source, f"{field} {keys}") for keys, value in decided}
     return effects
+
+
+def _has_namesake(facts: Facts, policy: PolicyAt, domain: str) -> bool:
+    """Returns whether a policy with the same ID was ever written further down the path to `domain`.
+
+    An approval or a rollback can put that policy into effect without passing these checks. It then replaces `policy`
+    for the nodes that name the ID.
+    """
+    path = path_to(facts, domain)
+    downstream = path[path.index(policy.domain) + 1 :]
+    return any(history_of(facts, each, policy.policy).revisions for each in downstream)
 
 
 def _check_entry(change: FactChange, policy: PolicyAt, domain: str, along: list[PolicyAt]) -> None:
@@ -236,19 +258,31 @@ def _check_apply(
     change: FactChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_Node] | None = None
 ) -> None:
     """Checks a command for some nodes, or for all nodes below."""
-    for policy, _ in _governed(change, nodes):
+    for policy, _ in _governed(change, _current_at_owners, nodes):
         if _contradicts(apply, policy):
             _require_operator(change, policy)
 
 
-def _governed(change: FactChange, nodes: Iterable[_Node] | None = None) -> Iterator[_Governed]:
+def _governed_in_any_revision(change: FactChange) -> Iterator[_Governed]:
+    """Like `_governed`, but includes the earlier revisions that nodes hold during a rollout or after an abort."""
+    return (node for read in _IN_EFFECT for node in _governed(change, read))
+
+
+def _governed(
+    change: FactChange, read: _Reader, nodes: Iterable[_Node] | None = None
+) -> Iterator[_Governed]:
     """Yields the policies that are enforced against the caller: for some nodes, or for samples of all nodes below."""
-    guarded = {policy.name: policy for policy in _guarded(change)}
+    guarded = {policy.name for policy in _guarded(change)}
     if nodes is None:
-        nodes = (node for policy in guarded.values() for node in _samples_below(change, policy))
+        along = _policies_along(change, change.key.domain, read)
+        nodes = (
+            node for each in along if each.name in guarded for node in _samples_below(change, each)
+        )
     facts = Scan(change.after.state)
     for domain, subject in nodes if guarded else ():
-        for policy in policies_of_node(facts, domain, subject, _policies_along(change, domain)):
+        for policy in policies_of_node(
+            facts, domain, subject, _policies_along(change, domain, read)
+        ):
             if policy.name in guarded:
                 yield _Governed(policy, domain)
 
@@ -302,7 +336,7 @@ def _has_foreign_policy(change: FactChange, domain: str) -> bool:
         lambda: (
             not all(
                 change.has_role(Role.OPERATOR, each.domain)
-                for read in (_current_at_owners, policies_along, stable_along)
+                for read in _IN_EFFECT
                 for each in _policies_along(change, domain, read)
             )
         ),
@@ -315,10 +349,14 @@ def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAt]:
     return policies_at((each, each.current) for each in histories)
 
 
+#: The revisions that nodes have, or can get without another approval.
+_IN_EFFECT: Final[tuple[_Reader, ...]] = (_current_at_owners, policies_along, stable_along)
+
+
 def _policies_along(
     change: FactChange,
     domain: str,
-    read: Callable[[Facts, str], list[PolicyAt]] = _current_at_owners,
+    read: _Reader = _current_at_owners,
 ) -> list[PolicyAt]:
     return change.once((read, domain), lambda: read(change.before, domain))
 

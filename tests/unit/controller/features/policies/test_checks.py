@@ -115,6 +115,12 @@ async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
     await zone.here.api.create_domain(request, ADMIN)
 
 
+async def require_approval(zone: CutOffZone, domain: str) -> None:
+    changed = {"name": f"domains/{domain}", "spec": {"requires_approval": True}}
+    await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=changed), ADMIN)
+    await zone.top.receive_from(zone.here)
+
+
 async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
     request = command_pb2.IssueCommandRequest(
         targets={"nodes": ["n1"]}, action={"apply_config": apply}
@@ -205,13 +211,43 @@ async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZ
 
 async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: CutOffZone) -> None:
     await create(zone, ADMIN, "n2", spec={"tags": ["new"]})
-    domain = {"name": f"domains/{ZONE}", "spec": {"requires_approval": True}}
-    await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=domain), ADMIN)
-    await zone.top.receive_from(zone.here)
+    await require_approval(zone, ZONE)
     enforced = policy_pb2.PolicySpec(enforced=True, tags=["new"], components=app("pinned"))
     await zone.declare(Key(ROOT, "policies/pin-new", POLICY), enforced)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, ADMIN, "spec.tags", "nodes/n2", spec={})
+
+
+async def test_a_namesake_that_awaits_approval_does_not_replace_an_enforced_policy(
+    zone: CutOffZone,
+) -> None:
+    await policy(zone, ADMIN, "pin", components=app("mine"), strategy={"needs_approval": True})
+    await update(zone, ADMIN, "desired_state.policy", desired_state={"policy": "pin"})
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await update(zone, ADMIN, "spec.tags", spec={})
+
+
+async def test_a_move_under_an_approval_requirement_does_not_undo_an_enforced_revision(
+    zone: CutOffZone,
+) -> None:
+    await subdomain(zone, "hall")
+    await require_approval(zone, "hall")
+    stricter = policy_pb2.PolicySpec(
+        enforced=True, tags=["pci"], components=app("pinned", {"mode": "stricter"})
+    )
+    await zone.declare(Key(ROOT, "policies/pin", POLICY), stricter)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await move(zone, ADMIN, "hall")
+    await move(zone, ROOT_OPERATOR, "hall")
+
+
+async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(
+    zone: CutOffZone,
+) -> None:
+    staged = policy_pb2.PolicySpec(enforced=True, tags=["pci"], components=app("next"), strategy={})
+    await zone.declare(Key(ROOT, "policies/pin", POLICY), staged)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await offer(zone, ADMIN, "first", content("6"))
 
 
 async def test_no_local_declaration_beats_an_enforced_policy(zone: CutOffZone) -> None:
@@ -328,6 +364,17 @@ async def test_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     with pytest.raises(AccessDenied, match=READING):
         await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+
+
+async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
+    zone: CutOffZone,
+) -> None:
+    await policy(zone, ADMIN, "core", version="own")
+    await require_approval(zone, ZONE)
+    deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
+    await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+    with pytest.raises(AccessDenied, match=READING):
+        await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 
 
 async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: CutOffZone) -> None:
