@@ -106,8 +106,11 @@ def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]
     """Reads the records of a run's neighbors. `unreachable` lists the child domains that are disconnected."""
     run, tree = rollout.run, state.authority
     children = {child: record_of(state, run, child) for child in tree.children_of(run.domain)}
-    for child in children.keys() & unreachable:
-        mark_unreachable(children[child], rollout)
+    for child, record in children.items():
+        if domain_of(record.holder) != child:
+            record.Clear()  # Otherwise, a child could return the slots of a sibling.
+        if child in unreachable:
+            mark_unreachable(record, rollout)
     silent = [
         name
         for name, each in children.items()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, authority_in, optional_ms, state_of, timestamp
@@ -25,6 +25,9 @@ from souverix.internal.v1.revisions_pb2 import (
     RolloutStop,
 )
 from souverix.v1.rollout_pb2 import RolloutStrategy
+
+#: The maximum length of the reason in a downstream domain's stop.
+MAX_REASON_LENGTH: Final = 2000
 
 #: Drafts one event, given its domain, subject, aspect and body.
 Writer = Callable[[str, str, Aspect[Any], Any], object]
@@ -257,5 +260,17 @@ def _stops_below(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutS
 
 
 def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[RolloutStop]:
-    writes = (write for each in domains for write in facts.siblings(rollout.key_in(each)))
-    return [stop for write in writes for stop in write.body().stops]
+    """Returns the stops of downstream domains. Each is attributed to its actual writer, whatever it claims."""
+    return [
+        RolloutStop(
+            id=stop.id,
+            abort=stop.abort,
+            reason=stop.reason[:MAX_REASON_LENGTH],
+            principal=f"controller:{write.origin.controller}",
+            domain=domain,
+            time=timestamp(stop.time.ToMilliseconds()),
+        )
+        for domain in domains
+        for write in facts.siblings(rollout.key_in(domain))
+        for stop in write.body().stops
+    ]

@@ -10,10 +10,17 @@ import pytest
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.nodes import OwnNodes
 from controller.features.rollouts.rollout import Rollout
-from controller.features.rollouts.run import NextRun, Surroundings, mark_unreachable, next_run
+from controller.features.rollouts.run import (
+    NextRun,
+    Surroundings,
+    mark_unreachable,
+    next_run,
+    surroundings_of,
+)
 from controller.fleet.rollout.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
+from tests.federation_fixture import ROOT, root_controller
 
 NO_NODES = OwnNodes([Counts()])
 
@@ -62,6 +69,18 @@ def test_a_reduced_budget_also_holds_in_the_zones() -> None:
         tree.lead()
         slots.append(tree.report("a", waiting(100)).slots)
     assert (slots[9], slots[-1]) == (10, 1)
+
+
+def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
+    root = root_controller()
+    rollout = Rollout(Run(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
+    for zone in "ab":
+        root.declare(zone, ROOT)
+    forged = RolloutRun(holder="b/1", above={"top/1": {"granted": 2, "returned": 2}})
+    root.submit(lambda p: p.write(*rollout.run.key_in("a"), forged, principal="controller:a"))
+    before = RolloutRun(holder="top/1", below={"b/1": {"granted": 2}})
+    around = surroundings_of(root.state, rollout, ["b"])
+    assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
 
 
 def test_a_disconnected_zone_keeps_its_slots_across_revisions_and_is_named() -> None:
