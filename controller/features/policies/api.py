@@ -15,6 +15,7 @@ from controller.features.policies.effects import Access, Edits, Effects
 from controller.features.policies.preview import preview
 from controller.features.policies.revisions import (
     add_revisions,
+    removal_warnings,
     revision_message,
     revision_obstacles,
 )
@@ -151,6 +152,8 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.plan.CopyFrom(plan)
             reply.obstacles.extend(obstacles)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
+        else:
+            reply.warnings.extend(removal_warnings(history))
         reply.obstacles.extend(
             revision_obstacles(state, history, written.spec if written else None)
         )

@@ -91,6 +91,7 @@ class Effects:
     ) -> None:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
         self._preceding, self._edits = preceding, {**preceding, name: written}
+        self._is_staged = written is not None and written.spec.HasField("strategy")
         self._policies: dict[Hashable, list[PolicyAt]] = {}
         self._assignments = cache(
             partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
@@ -167,12 +168,14 @@ class Effects:
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old.desired, new.desired)
         ]
-        update = NodeUpdate(node, before, after, self._access.sees)
+        undelivered = node.undelivered(self._name, after) if self._is_staged else ()
+        update = NodeUpdate(node, before, after, self._access.sees, undelivered)
         effects = dict.fromkeys((*changes, *_overruled(self._name, new)), len(rows))
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
         self._unexamined_count -= len(rows)
-        self._changed_count += len(rows) if changes else 0
+        if changes or (update.components and not self._is_staged):
+            self._changed_count += len(rows)
         self._effects.update(effects)
         self._warnings.update(warnings)
         for key in effects.keys() | warnings.keys():

@@ -63,6 +63,12 @@ def revision_obstacles(
         yield f"domain {domain} requires another user's approval"
 
 
+def removal_warnings(history: PolicyHistory) -> Iterator[str]:
+    """Yields a warning if removing a policy's strategy would skip the rest of an unfinished or aborted rollout."""
+    if (current := history.current) and not (current.is_stable or current.is_deletion):
+        yield f"revision {current.id} has not passed its waves; without a strategy, no canary tests its values"
+
+
 def _state_of(
     facts: Facts, history: PolicyHistory, revision: Revision
 ) -> tuple[policy_pb2.RevisionState, str]:

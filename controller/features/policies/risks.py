@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 
 from google.protobuf.struct_pb2 import Struct
 
@@ -18,7 +18,10 @@ from souverix.versions import is_downgrade
 
 
 class NodeUpdate:
-    """The update of a node from `before` to `after`. `sees` returns whether the caller may read a domain."""
+    """The update of a node from `before` to `after`.
+
+    `sees` returns whether the caller may read a domain. `undelivered` is the result of `AssignedNode.undelivered`.
+    """
 
     def __init__(
         self,
@@ -26,6 +29,7 @@ class NodeUpdate:
         before: EffectiveState,
         after: EffectiveState,
         sees: Callable[[str], bool],
+        undelivered: Container[str],
     ) -> None:
         self._node, self._sees, self._supply_policy = node, sees, node.assignments.supply_policy
         self._was_declared, self._declared = before.desired.components, after.desired.components
@@ -34,7 +38,7 @@ class NodeUpdate:
         self._differing = sorted(
             name
             for name, spec in self._after.components.items()
-            if self._before.components.get(name) != spec
+            if self._before.components.get(name) != spec or name in undelivered
         )
         expected = node.expected(self._after, self._differing)
         #: The components that the node would update.

@@ -32,7 +32,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.software import uncovered_purge
 from controller.fleet.desired.sources import deciding
 from controller.fleet.documents import value_at
-from controller.fleet.domain_rules import path_to
+from controller.fleet.domain_rules import drift_correction_in, path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
@@ -41,6 +41,7 @@ from controller.fleet.supply.applications import why_impossible
 from controller.fleet.supply.installed import Match, compare_content, installed_in
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import Standing, Standings, StepComponent
+from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 
 
 class Assignments:
@@ -253,6 +254,8 @@ class AssignedNode:
         broken nor `in_flight`, which means that a step is updating it now.
         """
         names = self.differing(policy, revision) | self._retried(policy, revision)
+        if revision != id_of(self.assignments.histories[policy].baseline):
+            names |= self.undelivered(policy, self._merge({policy: revision}))
         if not names:
             return []
         unsettled = set(in_flight)
@@ -266,6 +269,25 @@ class AssignedNode:
                 unsettled.update(each.name for each in step.components)
         expected = self.expected(self.render_with(policy, revision), sorted(names))
         return [each for each in expected if each.name in unsettled or not self.runs(each)]
+
+    def undelivered(self, policy: str, after: EffectiveState) -> set[str]:
+        """Returns the components that a policy's first staged step must deliver even if `after` does not change them.
+
+        Without drift correction, a node may never have received the unstaged revision that it holds. An overridden node
+        is skipped, because it would pass as a canary without having tested the policy's values.
+        """
+        history = self.assignments.histories.get(policy)
+        if (
+            history is None
+            or history.baseline is None
+            or self.pinned(policy) != history.baseline.id
+            or drift_correction_in(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
+            or _overriding_source(after, policy)
+        ):
+            return set()
+        return {
+            name for each in after.policies if each.name == policy for name in each.spec.components
+        }
 
     def why_blocked(self, policy: str, revision: str) -> str:
         """Returns why the node cannot step to a revision, or an empty string."""
@@ -307,7 +329,17 @@ class AssignedNode:
             each.is_retry and history.is_older(old, each) and not history.is_older(new, each)
             for each in history.revisions
         )
-        return set(new.spec.components) if is_retried else set()
+        if not is_retried:
+            return set()
+        failed = {name for name, source in self.failed_components().items() if source == policy}
+        # Another component whose values all come from other sources would prove nothing as a canary.
+        sources = self._merge({policy: revision}).contributions
+        return failed | {
+            field.component
+            for field, values in sources.items()
+            if field.component
+            and any(each.source == policy for each in (values[-1], *deciding(values).values()))
+        }
 
     # Standings.
 

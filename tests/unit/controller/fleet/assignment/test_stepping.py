@@ -130,6 +130,23 @@ def test_an_urgent_rollback_or_an_emergency_passes_a_freeze_alone(
     assert site.delivered() == expected
 
 
+def test_a_retry_does_not_use_an_undelivered_override_as_its_canary() -> None:
+    site = running()
+    site.override(sip=spec("1.5"))
+    site.edit(V2)
+    site.control("RETRY")
+    assert site.step() is Started.PINNED
+
+
+def test_a_new_strategy_does_not_use_an_undelivered_override_as_its_canary() -> None:
+    site = running()
+    site.edit(V2, strategy=None)
+    site.edit(V2)
+    assert site.standing().changes
+    site.override(sip=spec("1.5"))
+    assert site.step() is Started.PINNED
+
+
 def test_a_started_step_can_use_the_window_until_it_closes() -> None:
     site = updating()
     site.configure(constraints={"maintenance_window": "Sun 02:00-04:00"})
