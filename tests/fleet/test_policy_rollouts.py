@@ -223,6 +223,7 @@ def test_diff_warns_that_removing_the_strategy_releases_an_aborted_revision(
     repository.commit({"expires": 300})
     repository.apply()
     repository.ctl("rollout abort global/sip")
+    repository.fleet.advance(seconds=2 * SOAK_TIME_S)
     repository.commit({"expires": 300}, strategy=None)
     plan = repository.diff()
     assert "has not passed its waves" in plan

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from datetime import timedelta
 from itertools import repeat
 from typing import Final
 
@@ -25,6 +26,7 @@ Rows = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
 MAX_WAVES: Final = 32
+MAX_SOAK_DAYS: Final = 30
 
 #: The modes in which a node receives an update, either immediately or at its next visit.
 _REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
@@ -49,6 +51,8 @@ def check_strategy(strategy: RolloutStrategy, field: str) -> None:
     for name in ("soak_time", "node_timeout"):
         if getattr(strategy, name).ToNanoseconds() < 0:
             raise InvalidField(f"{field}.{name}", "must not be negative")
+    if strategy.soak_time.ToTimedelta() > timedelta(days=MAX_SOAK_DAYS):
+        raise InvalidField(f"{field}.soak_time", f"must be at most {MAX_SOAK_DAYS} days")
     check_filter(strategy.condition, f"{field}.condition")
 
 

@@ -104,10 +104,17 @@ class _Action:
     def override(self, domain: str) -> str:
         """Declares an emergency for the latest revision."""
         self._require_latest()
-        views = domain_views(self.facts, self.history)
-        if any(each.latest and each.latest.is_under_review for each in views):
-            # Rewriting the spec changes its etag, so that nobody approves an emergency without having seen it.
-            draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
+        if not self.latest.is_staged:
+            raise self._rejected(
+                "an emergency override covers only a staged rollout; add a strategy to the policy, run "
+                f"{self._command('retry')}, and override the new revision"
+            )
+        if self.latest.is_aborted:
+            raise self._rejected(
+                f"revision {self.latest.id} was aborted; run {self._command('undo')} or {self._command('retry')}, "
+                "and override the new revision"
+            )
+        self._invalidate_reviews()
         emergency = EmergencyOverride(
             reason=self.request.reason, domain=domain, principal=self.principal
         )
@@ -145,6 +152,7 @@ class _Action:
         self._require_latest()
         if not changed_release(self.facts, self.latest):
             self._require_staged(self.latest)
+        self._invalidate_reviews()
         return draft_revision(
             self.facts,
             self.write,
@@ -165,6 +173,7 @@ class _Action:
         if not (_differ(earlier, self.latest) or self.request.skip_waves):
             raise self._rejected(f"the policy already has the content of revision {earlier.id}")
         spec = None if earlier.is_deletion else with_snapshot(self.history.last_spec, earlier.spec)
+        suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
             self.facts,
             self.write,
@@ -172,11 +181,17 @@ class _Action:
             spec,
             author=self.principal,
             now_ms=self.now_ms,
-            cause=self._cause(f"undo to {earlier.id}"),
+            cause=self._cause(f"undo to {earlier.id}{suffix}"),
             skip_waves=self.request.skip_waves,
         )
         draft_spec(self.facts, self.write, self.history, spec, self.now_ms)
         return revision
+
+    def _invalidate_reviews(self) -> None:
+        """Rewrites the spec to change its etag, so that nobody approves this action without having seen it."""
+        views = domain_views(self.facts, self.history)
+        if any(each.latest and each.latest.is_under_review for each in views):
+            draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
 
     def _named(self) -> Revision | None:
         """Returns the revision that the request names, or None if it names none. Raises `NotFound`."""

@@ -25,6 +25,7 @@ from tests.unit.controller.features.rollouts.two_people import (
     edit,
     get_policy,
     offer,
+    override,
     serving_people,
     start,
     write,
@@ -87,14 +88,34 @@ async def test_a_watch_shows_that_an_abort_degrades_the_policy(served: Controlle
     )
 
 
-async def test_an_invalid_strategy_is_rejected_and_changes_nothing(served: Controller) -> None:
+async def test_the_history_shows_an_approver_that_an_undo_skips_waves(served: Controller) -> None:
+    await start(served)
+    [first] = await revisions(served)
+    await control(
+        served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True
+    )
+    assert (await revisions(served))[0].cause == f"undo to {first.id}, skipping waves"
+
+
+async def test_an_emergency_override_without_effect_is_rejected(served: Controller) -> None:
+    await start(served, strategy=None)
+    assert "add a strategy" in (await refusal(override(served, ALICE, "urgent")))[2]
+    await edit(served, components=app("3.0"), strategy={})
+    await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE)
+    assert "rollout undo" in (await refusal(override(served, ALICE, "urgent")))[2]
+
+
+@pytest.mark.parametrize(
+    ("field", "value"), [("on_failure", "ignore"), ("soak_time", {"seconds": 10**11})]
+)
+async def test_an_invalid_strategy_is_rejected_and_changes_nothing(
+    served: Controller, field: str, value: Any
+) -> None:
     await start(served)
     before = await revisions(served)
-    code, _, text = await refusal(
-        edit(served, components=app("3"), strategy={"on_failure": "ignore"})
-    )
+    code, _, text = await refusal(edit(served, components=app("3"), strategy={field: value}))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "spec.strategy.on_failure" in text
+    assert f"spec.strategy.{field}" in text
     assert await revisions(served) == before
 
 

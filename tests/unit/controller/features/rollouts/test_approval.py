@@ -27,6 +27,7 @@ from tests.unit.controller.features.rollouts.two_people import (
     control,
     edit,
     get_policy,
+    offer,
     override,
     serving_people,
     set_domain,
@@ -172,6 +173,14 @@ async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, chan
         history = history_of(zone.here.state, ZONE, "r1")
         assert history.awaits_approval
         assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
+
+
+async def test_an_approval_does_not_cover_a_release_from_a_later_retry(served: Controller) -> None:
+    await start(served, strategy=GATED)
+    read = await get_policy(served)
+    await offer(served, "zone", "unreviewed", "2.0", "a")
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
+    assert (await refusal(approve(served, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
 
 
 async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None:

@@ -142,7 +142,9 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
         zone.top.scripted.up.add(zone.here.name)
-        await zone.declare(Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0")))
+        await zone.declare(
+            Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0"), strategy={})
+        )
         above = RolloutControl(zone.top.replica)
         request = rollout_pb2.ControlRolloutRequest(
             name=f"domains/{ZONE}/policies/r1",

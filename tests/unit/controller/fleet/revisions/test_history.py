@@ -265,6 +265,22 @@ def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None
     assert zone.fail(revision, abort=False, cause="another failure")
 
 
+def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: Site) -> None:
+    revision = owner.write("1")
+    owner.sync(zone)
+    key = RolloutId(OWNER, "p", revision).key_in("zone")
+    forged = [
+        {"id": n, "domain": OWNER, "principal": "user:admin", "reason": "x" * 5000}
+        for n in range(3)
+    ]
+    zone.controller.submit(lambda p: p.write(*key, key.aspect.message(stops=forged), principal="c"))
+    owner.sync(zone)
+    owner.mark(marks.adopted, revision, OWNER)
+    [stop] = owner.history.revisions[0].marks.stops
+    assert (stop.domain, stop.principal) == ("zone", "controller:zone-control")
+    assert len(stop.reason) == marks.MAX_REASON_LENGTH
+
+
 def test_a_resume_never_lifts_an_abort(owner: Site, zone: Site) -> None:
     stable, bad = owner.release("1"), owner.write("2")
     owner.sync(zone)
@@ -300,7 +316,11 @@ def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: Site) -> Non
         components=app("1"), strategy={"max_unavailable": 3}
     )
     undo = owner.history.revisions[0]
-    assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (f"undo to {good}", True, False)
+    assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (
+        f"undo to {good}, skipping waves",
+        True,
+        False,
+    )
 
 
 def test_an_action_without_effect_is_an_error(owner: Site) -> None:
