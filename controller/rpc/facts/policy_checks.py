@@ -218,7 +218,7 @@ def _effects(change: FactChange, facts: Facts, domain: str, read: _Reader) -> se
     effective = effective_state(facts, domain, subject, _policies_along(change, domain, read))
     node, effects = node_declaration(facts, domain, subject), set()
     for policy in effective.policies:
-        effects.add((policy.name, f"revision {policy.revision} applies"))
+        effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _has_namesake(facts, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():

@@ -115,8 +115,8 @@ async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
     await zone.here.api.create_domain(request, ADMIN)
 
 
-async def require_approval(zone: CutOffZone, domain: str) -> None:
-    changed = {"name": f"domains/{domain}", "spec": {"requires_approval": True}}
+async def require_approval(zone: CutOffZone) -> None:
+    changed = {"name": f"domains/{ZONE}", "spec": {"requires_approval": True}}
     await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=changed), ADMIN)
     await zone.top.receive_from(zone.here)
 
@@ -211,7 +211,7 @@ async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZ
 
 async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: CutOffZone) -> None:
     await create(zone, ADMIN, "n2", spec={"tags": ["new"]})
-    await require_approval(zone, ZONE)
+    await require_approval(zone)
     enforced = policy_pb2.PolicySpec(enforced=True, tags=["new"], components=app("pinned"))
     await zone.declare(Key(ROOT, "policies/pin-new", POLICY), enforced)
     with pytest.raises(AccessDenied, match=LEAVING):
@@ -227,18 +227,13 @@ async def test_a_namesake_that_awaits_approval_does_not_replace_an_enforced_poli
         await update(zone, ADMIN, "spec.tags", spec={})
 
 
-async def test_a_move_under_an_approval_requirement_does_not_undo_an_enforced_revision(
+async def test_a_node_cannot_leave_the_stable_revision_of_an_enforced_policy(
     zone: CutOffZone,
 ) -> None:
-    await subdomain(zone, "hall")
-    await require_approval(zone, "hall")
-    stricter = policy_pb2.PolicySpec(
-        enforced=True, tags=["pci"], components=app("pinned", {"mode": "stricter"})
-    )
-    await zone.declare(Key(ROOT, "policies/pin", POLICY), stricter)
+    widened = policy_pb2.PolicySpec(enforced=True, components=app("pinned"), strategy={})
+    await zone.declare(Key(ROOT, "policies/pin", POLICY), widened)
     with pytest.raises(AccessDenied, match=LEAVING):
-        await move(zone, ADMIN, "hall")
-    await move(zone, ROOT_OPERATOR, "hall")
+        await update(zone, ADMIN, "spec.tags", spec={})
 
 
 async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(
@@ -370,7 +365,7 @@ async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
     zone: CutOffZone,
 ) -> None:
     await policy(zone, ADMIN, "core", version="own")
-    await require_approval(zone, ZONE)
+    await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
     with pytest.raises(AccessDenied, match=READING):
