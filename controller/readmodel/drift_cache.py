@@ -13,6 +13,7 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.rules import id_of
+from controller.fleet.domain_rules import drift_correction_in
 from controller.fleet.drift_onset import onset_of
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -296,6 +297,8 @@ class DomainInputsCache:
             write and (write.dot, self._state.effective_stamp(key, write)),
             *map(id_of, (history.current, history.stable, history.baseline)),
             [(each.id, each.is_aborted, each.time_ms) for each in history.revisions],
+            # `AssignedNode.undelivered` reads this setting.
+            history.baseline and drift_correction_in(self._state, history.domain),
         )
         return repr(values).encode()
 
