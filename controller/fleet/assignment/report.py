@@ -33,20 +33,22 @@ class Report(NamedTuple):
         return self.component(name) or _UNREPORTED
 
     def lacks(self, name: str) -> bool:
-        """Returns whether the node is known not to have a component."""
+        """Returns whether the node is known not to have a component. A stored configuration alone does not count."""
         component = self.component(name)
-        return component.updater in REMOVALS if component else bool(self.actual.ByteSize())
+        if component is None:
+            return bool(self.actual.ByteSize())
+        return component.updater in REMOVALS or (component.is_unmanaged and not component.version)
 
     def expectation(self, name: str, spec: node_pb2.ComponentSpec) -> StepComponent | None:
-        """Returns what the node will report after applying `spec`, or None if its agent ignores the component."""
+        """Returns what the node will report after applying `spec`, or None if it cannot apply the spec."""
         expected = StepComponent(name=name, version=spec.target_version, updater=spec.updater)
         if spec.HasField("configuration"):
             expected.config_hash = configuration_hash(spec.configuration)
         if spec.updater or not self.lacks(name):
             return expected
-        if self.actual.stores_documents and expected.config_hash:
-            return StepComponent(name=name, config_hash=expected.config_hash)
-        return None
+        stores_configuration = self.actual.stores_documents or self.state_of(name).is_unmanaged
+        is_configuration_only = expected.config_hash and not expected.version
+        return expected if stores_configuration and is_configuration_only else None
 
     def has(self, expected: Iterable[StepComponent]) -> bool:
         """Returns whether the node reports all of the expected versions, configurations and updaters."""

@@ -8,7 +8,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.rules import choose
 from controller.fleet.assignment.stepping import Started
 from controller.fleet.facts import timestamp
-from federation.events.aspects import NODE_ASSIGNMENT, SUPPLY_POLICY
+from federation.events.aspects import ACTUAL_STATE, NODE_ASSIGNMENT, SUPPLY_POLICY
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.unit.controller.fleet.assignment.assigned_node import (
@@ -17,6 +17,7 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     V1,
     V2,
     V3,
+    Site,
     name_of,
     running,
     spec,
@@ -192,3 +193,16 @@ def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
     rolled_back = site.node.record
     site.write(NODE_ASSIGNMENT, earlier, context=())
     assert site.node.record == rolled_back
+
+
+@pytest.mark.parametrize("stored", [[], [{"name": "sip", "is_unmanaged": True}]])
+@pytest.mark.parametrize(("version", "started"), [("2.0", Started.PINNED), ("", Started.TOOK_SLOT)])
+def test_a_node_that_only_stores_configuration_takes_no_slot_for_a_version(
+    stored: list[dict[str, object]], version: str, started: Started
+) -> None:
+    """Such a step would never finish, or would pass as a canary without running the version."""
+    site = Site()
+    site.join()
+    site.write(ACTUAL_STATE, node_pb2.ActualState(stores_documents=True, components=stored))
+    site.edit({"sip": spec(version, port=5060)})
+    assert site.step() is started
