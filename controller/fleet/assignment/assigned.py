@@ -345,14 +345,20 @@ class AssignedNode:
 
     def standings(self) -> bytes:
         """Returns the node's serialized `Standings`, from which rollouts count nodes without reading them."""
-        standings = Standings()
+        if not self.assignments.staged:
+            return b""
+        standings, rendered, failed = Standings(), self.rendered, self.failed_components()
+        assigned = self.effective, rendered.guarded
         for policy, history in self.assignments.staged.items():
             revisions = (self.pinned(policy), id_of(history.current), id_of(history.stable))
             if any(self.is_selected_by(policy, each) for each in revisions):
-                standings.policies[policy].CopyFrom(self._standing(policy))
+                standings.policies[policy].CopyFrom(self._standing(policy, assigned, failed))
         return standings.SerializeToString(deterministic=True)
 
-    def _standing(self, policy: str) -> Standing:
+    def _standing(
+        self, policy: str, assigned: tuple[EffectiveState, Mapping[str, str]], failed: Iterable[str]
+    ) -> Standing:
+        """`assigned` is the node's merged state with its guarded components, which all policies at rest share."""
         history, pinned = self.assignments.histories[policy], self.pinned(policy)
         own, target = self.assignments.revision(policy, pinned), id_of(history.target)
         standing = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
@@ -362,10 +368,12 @@ class AssignedNode:
         if own is not None and own.is_aborted:
             standing.stable_changes = bool(self.changes(policy, id_of(history.stable)))
         if history.target is not None and self.is_selected_by(policy, target):
-            effective, declared = self._merge({policy: target}), history.target.spec.components
-            guarded = self._render(effective).guarded
+            (effective, guarded), declared = assigned, history.target.spec.components
+            if pinned != target:
+                effective = self._merge({policy: target})
+                guarded = self._render(effective).guarded
             standing.guarded = next((guarded[name] for name in guarded if name in declared), "")
-            standing.has_failed = any(name in declared for name in self.failed_components())
+            standing.has_failed = any(name in declared for name in failed)
             source = _overriding_source(effective, policy)
             standing.overridden_by = OVERRIDE if source == self.subject else source
         return standing
