@@ -7,7 +7,7 @@ than the baseline is ignored. Unstaged policies therefore need no write per node
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 
 from controller.fleet.assignment.guard import OVERRIDE, Rendered, render
 from controller.fleet.assignment.record import (
@@ -111,6 +111,8 @@ class AssignedNode:
         #: A copy of the fact, which the caller may modify and write.
         self.record = assignment_of(self.facts, self.domain, subject)
         self._merged: dict[tuple[str, ...], EffectiveState] = {}
+        #: The revision of each staged policy, by serialized `record`.
+        self._pins: dict[bytes, dict[str, str]] = {}
 
     @cached_property
     def declaration(self) -> NodeDeclaration:
@@ -205,7 +207,9 @@ class AssignedNode:
 
     def _merge(self, replaced: Mapping[str, str]) -> EffectiveState:
         staged = self.assignments.staged
-        pins = {name: replaced[name] if name in replaced else self.pinned(name) for name in staged}
+        if (record := self.record.SerializeToString()) not in self._pins:
+            self._pins[record] = {name: self.pinned(name) for name in staged}
+        pins = {name: replaced.get(name, pin) for name, pin in self._pins[record].items()}
         if (key := tuple(pins.values())) not in self._merged:
             self._merged[key] = self.assignments.merge(self.declaration, pins)
         return self._merged[key]
@@ -347,18 +351,15 @@ class AssignedNode:
         """Returns the node's serialized `Standings`, from which rollouts count nodes without reading them."""
         if not self.assignments.staged:
             return b""
-        standings, rendered, failed = Standings(), self.rendered, self.failed_components()
-        assigned = self.effective, rendered.guarded
+        standings, failed = Standings(), self.failed_components()
+        assigned = _Outcome(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (self.pinned(policy), id_of(history.current), id_of(history.stable))
             if any(self.is_selected_by(policy, each) for each in revisions):
                 standings.policies[policy].CopyFrom(self._standing(policy, assigned, failed))
         return standings.SerializeToString(deterministic=True)
 
-    def _standing(
-        self, policy: str, assigned: tuple[EffectiveState, Mapping[str, str]], failed: Iterable[str]
-    ) -> Standing:
-        """`assigned` is the node's merged state with its guarded components, which all policies at rest share."""
+    def _standing(self, policy: str, assigned: _Outcome, failed: Iterable[str]) -> Standing:
         history, pinned = self.assignments.histories[policy], self.pinned(policy)
         own, target = self.assignments.revision(policy, pinned), id_of(history.target)
         standing = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
@@ -368,39 +369,51 @@ class AssignedNode:
         if own is not None and own.is_aborted:
             standing.stable_changes = bool(self.changes(policy, id_of(history.stable)))
         if history.target is not None and self.is_selected_by(policy, target):
-            (effective, guarded), declared = assigned, history.target.spec.components
+            outcome, declared = assigned, history.target.spec.components
             if pinned != target:
                 effective = self._merge({policy: target})
-                guarded = self._render(effective).guarded
-            standing.guarded = next((guarded[name] for name in guarded if name in declared), "")
+                outcome = _Outcome(effective, self._render(effective).guarded)
+            standing.guarded = next(
+                (why for name, why in outcome.guarded.items() if name in declared), ""
+            )
             standing.has_failed = any(name in declared for name in failed)
-            source = _overriding_source(effective, policy)
+            source = outcome.overriding_source(policy)
             standing.overridden_by = OVERRIDE if source == self.subject else source
         return standing
 
 
-def _overriding_source(effective: EffectiveState, policy: str) -> str:
-    """Returns the name of a source that replaces one of a policy's values with another value, or an empty string."""
-    fields = (declared_in(each.spec) for each in effective.policies if each.name == policy)
-    for field in next(fields, []):
-        if not field.component or (policy, field) in effective.held_back:
-            continue
-        contributions = effective.contributions.get(field, ())
-        own = next((each for each in contributions if each.source == policy), None)
-        if own is None:  # Another source removes the component, or prevents its removal.
-            related = (
-                c for f, c in effective.contributions.items() if f.component == field.component
-            )
-            return next((each[-1].source for each in related), "")
-        merged = getattr(field.holder_in(effective.desired), field.name)
-        if own is contributions[-1] or own.value == merged:
-            continue
-        for keys in own.keys():  # noqa: SIM118
-            if not keys or value_at(merged, keys) != value_at(own.value, keys):
-                sources = {each.source for each in deciding(contributions, keys).values()}
-                if others := sources - {policy}:
-                    return min(others)
-    return ""
+class _Outcome:
+    """The result of one set of pins, indexed once for all of the node's policies."""
+
+    def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:
+        self._effective, self.guarded = effective, guarded
+        self._specs = {each.name: each.spec for each in effective.policies}
+        self._deciding = cache(lambda field, keys: deciding(effective.contributions[field], keys))
+
+    def overriding_source(self, policy: str) -> str:
+        """Returns a source that replaces one of a policy's values with another value, or an empty string."""
+        effective = self._effective
+        for field in declared_in(self._specs[policy]) if policy in self._specs else ():
+            if not field.component or (policy, field) in effective.held_back:
+                continue
+            contributions = effective.contributions.get(field, ())
+            own = next((each for each in contributions if each.source == policy), None)
+            if own is None:  # Another source removes the component, or prevents its removal.
+                related = (
+                    c for f, c in effective.contributions.items() if f.component == field.component
+                )
+                return next((each[-1].source for each in related), "")
+            merged = getattr(field.holder_in(effective.desired), field.name)
+            if own is contributions[-1] or own.value == merged:
+                continue
+            for keys in own.keys():  # noqa: SIM118
+                if not keys or value_at(merged, keys) != value_at(own.value, keys):
+                    sources: set[str] = {
+                        each.source for each in self._deciding(field, keys).values()
+                    }
+                    if others := sources - {policy}:
+                        return min(others)
+        return ""
 
 
 def _not_received(policy: str, revision: str) -> str:

@@ -22,6 +22,7 @@ from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
     histories_along,
+    histories_in,
     history_of,
 )
 from federation.events.aspects import DOMAIN_SPEC
@@ -143,6 +144,10 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
         return
     versions = versions_in(spec)
     if not versions or len(versions) != len(declared_in(spec)):
+        return
+    ancestors = path_to(facts, history.owner)[:-1]
+    inherited = (e.stable for d in ancestors for e in histories_in(facts, d, history.owner))
+    if not any(each and each.time_ms > current.time_ms for each in inherited):
         return
     others = policies_at(
         (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
