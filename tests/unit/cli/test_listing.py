@@ -111,7 +111,7 @@ async def test_wide_and_csv_add_the_labels(address: str) -> None:
     assert "site=harbour" not in plain.out
     assert "site=harbour,tier=edge" in wide.out
     first = next(csv.DictReader(as_csv.out.splitlines()))
-    assert (first["POLICY"], first["LABELS"], first["TARGET"]) == (
+    assert (first["POLICY"], first["LABELS"], first["COMPONENTS"]) == (
         "z/a",
         "site=harbour,tier=edge",
         "",

@@ -130,7 +130,7 @@ async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tre
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
     top = tree.add("global")
     tree.add("zone", "global")
-    child = DomainDownstreamSection(domain="zone", batch_size=6)
+    child = DomainDownstreamSection(domain="zone", batch_size=12)
     top.config = dataclasses.replace(top.config, downstream=DownstreamSection(domains=(child,)))
     await top.start()
     await until(lambda: "zone" in top.state.authority.records, "the child's domain")
@@ -139,4 +139,4 @@ async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
     played = PlayedChild(top, "zone-control", "zone")
     await played.begin()
     sizes = [len(run.events) for run in (await played.receive("runs")).runs]
-    assert max(sizes) == 6
+    assert max(sizes) == 12

@@ -71,7 +71,7 @@ def test_every_move_is_one_of_the_table() -> None:
 def test_reasons_tell_the_evidence() -> None:
     enroll, activate = immediate_transitions(known(Stage.PROVISIONING), Automation())
     assert enroll.reason == "its agent was admitted: LIVE, first_contact"
-    assert activate.reason == "its agent reports: health OK, version 1.2.3"
+    assert activate.reason == "its agent reports: health OK, app 1.2.3"
     towards = pending_transition(known(Stage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
     assert towards is not None
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
