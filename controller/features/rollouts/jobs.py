@@ -59,6 +59,8 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         """Plans a job without creating it. Raises `InvalidWrite`, `NotFound`."""
         state, replica, spec = self._state, self._replica, request.spec
         domain, _ = self.kind.named(request.name)
+        if not request.HasField("spec"):
+            raise InvalidField("spec", "is required")
         check_enums(request)
         self._validate(spec)
         check_domain(state, domain)
