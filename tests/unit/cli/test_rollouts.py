@@ -74,6 +74,38 @@ async def test_a_control_names_its_policy_or_job(
     assert MessageToDict(sent) == {"name": NAME, "requestId": "x"} | fields
 
 
+@pytest.mark.parametrize(("stable", "outcome"), [("1-cd", "aborted"), ("2-ab", "paused")])
+async def test_an_abort_says_when_it_only_pauses(
+    serve: Serve, controller: ScriptedController, stable: str, outcome: str
+) -> None:
+    script(controller, stable_revision=stable)
+    ran = await ctl("rollout", "abort", "a/r", "--server", await serve(controller))
+    assert f"rollout a/r {outcome}" in ran.out
+    assert ("rollout undo a/r" in ran.err) == (outcome == "paused")
+
+
+async def test_an_undo_names_the_revision_to_restore(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script(controller)
+    history = policy_pb2.ListPolicyRevisionsResponse(
+        revisions=[{"id": "12-ab"}, {"id": "1-cd", "is_undo_target": True}]
+    )
+    controller.on(policy_pb2.ListPolicyRevisionsRequest, history)
+    undo = ("rollout", "undo", "a/r", "--server", await serve(controller))
+    assert "revision to restore: 1-cd" in (await ctl(*undo)).err
+    assert "use the full ID: 1-cd\n" in (await ctl(*undo, "--to-revision", "1")).err
+
+
+@pytest.mark.parametrize("strategy", [None, {}])
+async def test_status_says_that_it_does_not_track_an_unstaged_policy(
+    serve: Serve, controller: ScriptedController, strategy: Any
+) -> None:
+    script(controller, state="ROLLOUT_STATE_COMPLETED", strategy=strategy)
+    ran = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
+    assert ("get drift" in ran.err) == (strategy is None)
+
+
 async def test_a_job_takes_the_strategy_options(
     serve: Serve, controller: ScriptedController
 ) -> None:

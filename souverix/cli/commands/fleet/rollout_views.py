@@ -58,6 +58,11 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         )
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
+    if not (is_job(rollout) or rollout.HasField("strategy")):
+        output.note(
+            "the policy has no strategy, so nodes get it only by drift correction or `command apply-desired`;"
+            " `get drift` shows those that differ"
+        )
     if not nodes_in(*rollout.waves):
         return
     if not is_job(rollout) and rollout.target_revision not in ("", rollout.revision):

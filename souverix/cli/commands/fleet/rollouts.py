@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -166,12 +166,15 @@ def _add_action(
         name = _rollout_name(name, names_job)
         reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), given)
         short = options.short_name(name)
-        done = (
-            f"job {short} {outcome}"
-            if names_job
-            else f"rollout {short} {outcome} (revision {reply.revision})"
-        )
-        present_write(session, reply, done)
+        if names_job:
+            present_write(session, reply, f"job {short} {outcome}")
+        elif verb == "abort" and reply.revision == reply.rollout.stable_revision:
+            present_write(session, reply, f"rollout {short} paused (revision {reply.revision})")
+            session.output.warn(
+                f"no node rolls back, because the revision is already stable; use `souverixctl rollout undo {short}`"
+            )
+        else:
+            present_write(session, reply, f"rollout {short} {outcome} (revision {reply.revision})")
         if verb in ("pause", "abort"):
             _warn_of_partitions(session, name)
 
@@ -235,6 +238,7 @@ def undo(session: Session, name: str, **given: Any) -> None:
         policy_pb2.ListPolicyRevisionsRequest(name=name)
     ).revisions
     restored = _find(name, revisions, request.revision)
+    session.output.note(f"revision to restore: {restored.id}")
     before = policy_pb2.Policy(name=name, spec=revisions[0].spec)
     with suppress(Refused):  # The policy may be deleted.
         _, before = POLICIES.fetch(session, name)
@@ -251,16 +255,19 @@ def undo(session: Session, name: str, **given: Any) -> None:
 
 
 def _find(
-    name: str, revisions: Iterable[policy_pb2.PolicyRevision], id: str
+    name: str, revisions: Sequence[policy_pb2.PolicyRevision], id: str
 ) -> policy_pb2.PolicyRevision:
     """Returns the revision with an ID, or the default target of an undo if `id` is empty. Raises BadInput."""
     for revision in revisions:
         if revision.id == id or (not id and revision.is_undo_target):
             return revision
     policy = options.short_name(name)
+    full_ids = " or ".join(each.id for each in revisions if each.id.startswith(f"{id}-"))
     raise BadInput(
         f"policy {policy} has no revision {id or 'to roll back to'}",
-        f"list its revisions: souverixctl rollout history {policy}",
+        f"use the full ID: {full_ids}"
+        if full_ids
+        else f"list its revisions: souverixctl rollout history {policy}",
     )
 
 
