@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
+from souverix.cli.field_errors import PARSE_ERRORS, field_errors
 from souverix.cli.output.document_values import Secret
 from souverix.cli.output.json_yaml import read_document_text, read_documents_text, read_flag_value
 from souverix.client.errors import BadInput
@@ -216,7 +217,6 @@ def parse_into(document: Any, message: Message, where: str, *, merge: bool = Fal
             message.update(document)
         else:
             ParseDict(document, message)
-    except (ParseError, ValueError, TypeError) as error:
-        raise BadInput(
-            f"{where}: {error}", f"the valid fields are those of {message.DESCRIPTOR.full_name}"
-        ) from error
+    except PARSE_ERRORS as error:
+        problem = next(field_errors(document, message.DESCRIPTOR), str(error))
+        raise BadInput(f"{where}: {problem}", "correct the input") from error

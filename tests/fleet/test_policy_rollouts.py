@@ -358,5 +358,7 @@ def test_options_edit_and_remove_the_strategy(fleet: Fleet) -> None:
     ctl("create policy global/sip --version sip=1.0 --wave 10% --on-failure abort")
     ctl("set policy global/sip --max-unavailable 3 --unset on-failure")
     assert strategy() == {"waves": [{"percent": 10}], "maxUnavailable": 3}
+    ctl("set policy global/sip --unset max-unavailable")
+    assert strategy() == {"waves": [{"percent": 10}]}
     ctl("set policy global/sip --unset strategy")
     assert strategy() is None

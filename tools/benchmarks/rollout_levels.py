@@ -103,7 +103,7 @@ class _Tree:
     def roll_out(self, name: str) -> Figures:
         strategy = rollout_pb2.RolloutStrategy(
             waves=[rollout_pb2.RolloutWave(percent=10)],
-            max_unavailable=self._nodes // 5,
+            max_unavailable=max(1, self._nodes // 5),
             soak_time=SOAK,
         )
         policy = policy_pb2.Policy(name=POLICY, spec=policy_pb2.PolicySpec(strategy=strategy))

@@ -20,7 +20,7 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from federation.errors import InvalidField, InvalidWrite
-from souverix.v1.rollout_pb2 import RolloutStrategy
+from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWave
 
 Rows = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
@@ -36,14 +36,10 @@ def check_strategy(strategy: RolloutStrategy, field: str) -> None:
     """Validates the strategy at the path `field`. Raises `InvalidField`."""
     if strategy.on_failure not in ("", "pause", "abort"):
         raise InvalidField(f"{field}.on_failure", 'must be "pause" or "abort"')
-    if len(strategy.waves) > MAX_WAVES:
-        raise InvalidField(f"{field}.waves", f"must not have more than {MAX_WAVES} waves")
-    for wave in strategy.waves:
-        check_text(wave.name, f"{field}.waves.name")
-        check_filter(wave.node_filter, f"{field}.waves.node_filter")
-        for name in ("percent", "max_failed_percent"):
-            if getattr(wave, name) > 100:
-                raise InvalidField(f"{field}.waves.{name}", "must be at most 100")
+    if strategy.HasField("max_unavailable") and not strategy.max_unavailable:
+        problem = "must be at least 1; to stop a rollout, pause it"
+        raise InvalidField(f"{field}.max_unavailable", problem)
+    _check_waves(strategy.waves, f"{field}.waves")
     order = strategy.component_order
     if len(order) > MAX_COMPONENTS or len(set(order) - {""}) != len(order):
         problem = f"must name at most {MAX_COMPONENTS} components, each once"
@@ -54,6 +50,30 @@ def check_strategy(strategy: RolloutStrategy, field: str) -> None:
     if strategy.soak_time.ToTimedelta() > timedelta(days=MAX_SOAK_DAYS):
         raise InvalidField(f"{field}.soak_time", f"must be at most {MAX_SOAK_DAYS} days")
     check_filter(strategy.condition, f"{field}.condition")
+
+
+def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
+    if len(waves) > MAX_WAVES:
+        raise InvalidField(field, f"must not have more than {MAX_WAVES} waves")
+    for index, wave in enumerate(waves):
+        path = f"{field}[{index}]"
+        check_text(wave.name, f"{path}.name")
+        check_filter(wave.node_filter, f"{path}.node_filter")
+        if wave.HasField("percent") and not 1 <= wave.percent <= 100:
+            raise InvalidField(f"{path}.percent", "must be between 1 and 100")
+        if wave.max_failed_percent > 100:
+            raise InvalidField(f"{path}.max_failed_percent", "must be at most 100")
+        if any(_contains(earlier, wave) for earlier in waves[:index]):
+            problem = (
+                "is empty, because an earlier wave has all its nodes; percentages are cumulative"
+            )
+            raise InvalidField(path, problem)
+
+
+def _contains(wave: RolloutWave, other: RolloutWave) -> bool:
+    """Returns whether `wave` selects all nodes of `other` in any fleet."""
+    covers_filter = wave.node_filter in ("", other.node_filter)
+    return covers_filter and (wave.percent or 100) >= (other.percent or 100)
 
 
 def check_filter(text: str, field: str) -> None:

@@ -111,9 +111,24 @@ def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
         read_resource(file, "node", Node)
 
 
-def test_a_field_the_contract_does_not_know_is_named() -> None:
-    with pytest.raises(BadInput, match="verison"):
-        parse_into({"verison": "v1"}, PolicySpec(), "p.yaml")
+@pytest.mark.parametrize(
+    ("spec", "problem"),
+    [
+        ("verison: v1", "verison is not a field; the fields are displayName, version,"),
+        ("components: [sip]", "components must be a mapping"),
+        ("components: {a: {targetVersion: 1.10}}", "components.a.targetVersion must be a string"),
+        ("components: {a: {configuration: x}}", "components.a.configuration must be a mapping"),
+        ("tags: sip", "tags must be a list"),
+        ("configurationMode: x", "configurationMode must be one of CONFIGURATION_MODE_"),
+        ("strategy: {soak_time: 10m}", "strategy.soak_time must be a duration in seconds"),
+        ("strategy: {maxUnavailable: 25%}", "strategy.maxUnavailable must be a non-negative"),
+        ("strategy: {waves: [{percent: 5}, 30%]}", "strategy.waves[1] must be a mapping"),
+    ],
+)
+def test_an_invalid_field_is_named_with_its_path_and_reason(spec: str, problem: str) -> None:
+    with pytest.raises(BadInput) as raised:
+        parse_into(yaml.safe_load(spec), PolicySpec(), "p.yaml")
+    assert str(raised.value).startswith(f"p.yaml: {problem}")
 
 
 #: Text that YAML 1.1 takes for a truth value, a number in another base, a time of day or a date.

@@ -262,7 +262,10 @@ async def test_on_a_terminal_it_asks_before_the_first_change(
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("policy: {name: a1/base, spec: {versoin: 1}}", 'document 1: policy: .*"versoin"'),
+        (
+            "policy: {name: a1/base, spec: {versoin: 1}}",
+            "document 1: policy: spec.versoin is not a field",
+        ),
         ("owner: a\n---\nnode: {name: a/b/c}", "document 2: node.name: 'a/b/c' is"),
         ("policies: []", "document 1: the document has the fields policies"),
         ("- 1", "document 1: it is not a mapping"),

@@ -44,7 +44,9 @@ def read_wave(text: str) -> rollout_pb2.RolloutWave:
             "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
         )
     return rollout_pb2.RolloutWave(
-        name=match["name"] or "", percent=int(match["percent"] or 0), node_filter=match["filter"]
+        name=match["name"] or "",
+        percent=int(match["percent"]) if match["percent"] else None,
+        node_filter=match["filter"],
     )
 
 

@@ -521,8 +521,12 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
     ("strategy", "field"),
     [
         ({"on_failure": "ignore"}, "on_failure"),
-        ({"waves": [{"percent": 101}]}, "waves.percent"),
-        ({"waves": [{"node_filter": "colour = red"}]}, "waves.node_filter"),
+        ({"waves": [{"percent": 101}]}, "waves[0].percent"),
+        ({"waves": [{"percent": 0}]}, "waves[0].percent"),
+        ({"waves": [{"percent": 25}, {"percent": 25}]}, "waves[1]"),
+        ({"waves": [{"name": "canary"}, {"node_filter": "tags:lab"}]}, "waves[1]"),
+        ({"max_unavailable": 0}, "max_unavailable"),
+        ({"waves": [{"node_filter": "colour = red"}]}, "waves[0].node_filter"),
         ({"condition": "battery >"}, "condition"),
     ],
 )

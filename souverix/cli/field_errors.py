@@ -1,0 +1,82 @@
+"""Explains why a document does not fit its message. Protobuf's own errors are nested, and speak of Python types."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.message_factory import GetMessageClass
+
+#: What `ParseDict` raises for an invalid document.
+PARSE_ERRORS: Final = (ParseError, ValueError, TypeError)
+
+_WELL_KNOWN_TYPES: Final = {
+    "google.protobuf.Duration": "a duration in seconds, such as 600s",
+    "google.protobuf.Timestamp": "a time, such as 2030-01-31T12:00:00Z",
+    "google.protobuf.Struct": "a mapping of JSON values",
+}
+_SCALAR_TYPES: Final = {
+    FieldDescriptor.TYPE_STRING: 'a string; quote numbers, as in "1.10"',
+    FieldDescriptor.TYPE_BOOL: "true or false",
+    FieldDescriptor.TYPE_INT32: "a 32-bit integer",
+    FieldDescriptor.TYPE_UINT32: "a non-negative 32-bit integer",
+    FieldDescriptor.TYPE_INT64: "a 64-bit integer",
+    FieldDescriptor.TYPE_UINT64: "a non-negative 64-bit integer",
+    FieldDescriptor.TYPE_DOUBLE: "a number",
+}
+
+
+def field_errors(document: Any, message: Descriptor, path: str = "") -> Iterator[str]:
+    """Yields the path and the problem of each unknown or mistyped field. `path` locates a nested document."""
+    if message.file.package == "google.protobuf":
+        return
+    fields = {each.json_name: each for each in message.fields}
+    if not isinstance(document, dict):
+        yield f"{path or 'the document'} must be a mapping; its fields are {', '.join(fields)}"
+        return
+    for key, value in document.items():
+        field_path = f"{path}.{key}" if path else key
+        field = fields.get(key) or message.fields_by_name.get(key)
+        if field is None:
+            yield f"{field_path} is not a field; the fields are {', '.join(fields)}"
+        elif not _accepts(field, value):
+            yield from _rejected_field(field, value, field_path)
+
+
+def _accepts(field: FieldDescriptor, value: Any) -> bool:
+    try:
+        ParseDict({field.name: value}, GetMessageClass(field.containing_type)())
+    except PARSE_ERRORS:
+        return False
+    return True
+
+
+def _rejected_field(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
+    is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
+    if not field.is_repeated:
+        yield from _rejected_value(field, value, path)
+    elif not isinstance(value, dict if is_map else list):
+        yield f"{path} must be a {'mapping' if is_map else 'list'}"
+    elif is_map:
+        value_field = field.message_type.fields_by_name["value"]
+        for key, each in value.items():
+            if not _accepts(field, {key: each}):
+                yield from _rejected_value(value_field, each, f"{path}.{key}")
+    else:
+        for index, each in enumerate(value):
+            if not _accepts(field, [each]):
+                yield from _rejected_value(field, each, f"{path}[{index}]")
+
+
+def _rejected_value(field: FieldDescriptor, value: Any, path: str) -> Iterator[str]:
+    if field.enum_type is not None:
+        yield f"{path} must be one of {', '.join(each.name for each in field.enum_type.values)}"
+    elif field.type in _SCALAR_TYPES:
+        yield f"{path} must be {_SCALAR_TYPES[field.type]}"
+    elif field.message_type is not None:
+        if expected := _WELL_KNOWN_TYPES.get(field.message_type.full_name):
+            yield f"{path} must be {expected}"
+        else:
+            yield from field_errors(value, field.message_type, path)
