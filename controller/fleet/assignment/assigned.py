@@ -286,7 +286,7 @@ class AssignedNode:
             or history.baseline is None
             or self.pinned(policy) != history.baseline.id
             or drift_correction_in(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
-            or _overriding_source(after, policy)
+            or _Outcome(after, guarded={}).overriding_source(policy)
         ):
             return set()
         return {
