@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from controller.fleet.revisions.history import PolicyHistory, history_of
 from controller.fleet.rollout.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
+from federation.state.progress import Progress
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -307,12 +309,35 @@ def test_a_new_tag_does_not_bring_a_paused_revision(story: Story) -> None:
 def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
     """A move does not wait for the destination."""
     story.roll_out(DEFAULTS, {"sip.version": 1}, staged=False)
-    story.partition(B)
-    story.roll_out(SIP, {"sip.version": 2})
-    story.users.move(story.a, B)
+    advance, destination = Progress.advance, story.replica(B).state.controller
+
+    def delay_root_events(progress: Progress, stream: Any, *arguments: Any) -> None:
+        if (progress.controller, stream.domain) != (destination, ROOT):
+            advance(progress, stream, *arguments)
+
+    with patch.object(Progress, "advance", delay_root_events):
+        story.users.edit(SIP, {"sip.version": 2}, staged=False)
+        story.run_until(lambda: restarts(story.a) == [1, 2])
+        story.users.move(story.a, B)
+        story.advance(10)
+    assert (story.a.domain, story.running()) == (B, [2, 1, 2])
+    story.roll_out(SIP, {"sip.version": 3})
+    assert restarts(story.a) == [1, 2, 3]
+
+
+def test_an_updating_node_waits_for_the_wave_of_a_revision_that_changes_no_other(
+    story: Story,
+) -> None:
+    """A node's last report shows that a revert changes nothing, although the node is installing another version."""
+    story.a.set_online(False)
+    story.c.set_online(False)
     story.settle()
-    story.reconnect()
-    assert (story.a.domain, restarts(story.a)) == (B, [1, 2])
+    with patch.object(story.b, "receive") as receive:
+        story.users.edit(SIP, {"sip.version": 2})
+        story.run_until(lambda: receive.called and receive.call_args.args[0].terms.attempt)
+        story.users.edit(SIP, {"sip.version": 1})
+        story.advance(8)
+    AtRest(story).check()
 
 
 def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
@@ -334,8 +359,7 @@ def test_a_rollout_that_exceeds_its_reduced_budget_says_why_it_waits(story: Stor
     """Zones ask for no slots while the budget is exceeded, so the root sees no shortage."""
     story.users.strategies[TRIAL.name] = strategy(budget=2, max_failures=3)
     story.roll_out(TRIAL, {"sip.version": CRASHES})
-    story.users.strategies[TRIAL.name].max_unavailable = 1
-    story.roll_out(TRIAL, {}, staged=True)
+    story.users.set_budget(TRIAL, 1)
     assert "nodes that are down hold all slots" in AtRest(story).statuses[TRIAL.name].reason
 
 

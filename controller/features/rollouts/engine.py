@@ -380,9 +380,8 @@ def _wakes_on(rollout: Rollout, selection: Selection) -> Change:
         or (selection.in_state("deferred", "blocked") & ~is_behind).any()
     ):
         wakes_on |= Change.FACTS
-    if is_reachable(
-        selection.snapshot, selection.rows[selection.in_state("deferred") & is_behind]
-    ).any():
+    deferred = selection.rows[selection.in_state("deferred") & is_behind]
+    if len(deferred) and is_reachable(selection.snapshot, deferred).any():
         wakes_on |= Change.MEASUREMENTS
     return wakes_on | Change.POLICIES
 

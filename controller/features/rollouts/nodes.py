@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -120,7 +121,7 @@ class Selection(NamedTuple):
 
     def in_state(self, *states: str) -> Mask:
         """Returns which nodes are in one of some states."""
-        return is_one_of(self.states, [NODE_STATES.index(each) for each in states])
+        return _state_mask(states)[self.states]
 
     def node(self, index: int) -> str:
         """Returns the ID of a node."""
@@ -140,6 +141,8 @@ class Selection(NamedTuple):
 
     def summary(self, wave_count: int) -> OwnNodes:
         """Returns what the domain reports about these nodes."""
+        if not len(self.rows):
+            return OwnNodes([Counts() for _ in range(wave_count)])
         is_candidate = (self.in_state("ready") & self.flag("changes")) | self.in_state(*IN_PROGRESS)
         candidates = (
             CanaryCandidate(node=e.node, wave=e.wave) for e in self._first(is_candidate, 1)
@@ -162,6 +165,8 @@ class Selection(NamedTuple):
 
         Unless the domain's budget `is_covered`, only repairs and rollbacks may reuse the slot of an earlier step.
         """
+        if not any(each.may_step for each in self.classes):
+            return []
         startable, needs_slot = self.startable(), self._needs_slot()
         if not is_covered:
             startable &= ~self.flag("has_slot") | self.flag("is_broken") | self.flag("is_rollback")
@@ -213,6 +218,8 @@ class RolloutNodes:
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
         selection = self.classify(snapshot, rows)
+        if all(each.state != "ready" for each in selection.classes):
+            return selection
         is_ready, is_rollback = selection.in_state("ready"), selection.flag("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
         is_ready &= ~(is_rollback & selection.flag("has_slot"))
@@ -226,6 +233,8 @@ class RolloutNodes:
 
     def classify(self, snapshot: Snapshot, rows: Rows) -> Selection:
         """Returns the rollout's nodes among `rows`, without checking whether the ready ones are available."""
+        if not len(rows):
+            return Selection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((Stage.RETIRED,), rows)]
         lead = record_of(self._facts, rollout.run, rollout.run.owner)
@@ -242,8 +251,8 @@ class RolloutNodes:
         )
 
         started_in = np.array([each.wave for each in classes], np.int64)[indexes]
-        by_id = (started_in == _BY_ID) & ~is_canary
-        waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
+        if (by_id := (started_in == _BY_ID) & ~is_canary).any():
+            waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
         waves = np.where(started_in < 0, waves, np.minimum(started_in, self.wave_count - 1))
         states = np.array(
             [NODE_STATES.index(e.state) if e.state else -1 for e in classes], np.int64
@@ -324,6 +333,11 @@ class RolloutNodes:
             for key, first in zip(keys.tolist(), firsts.tolist(), strict=True)
         }
         return list(self._classes.values()), indexes
+
+
+@cache
+def _state_mask(states: tuple[str, ...]) -> Mask:
+    return np.array([each in states for each in NODE_STATES])
 
 
 def standing_in(standings: bytes, policy: str) -> Standing | None:

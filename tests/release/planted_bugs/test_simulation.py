@@ -96,8 +96,6 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     if PLANTED[name].invariant == "I28":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_JOB", 1.0)
-    if PLANTED[name].invariant in ("I35", "I36"):
-        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_NO_OPS", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
     if PLANTED[name].invariant == "I23":

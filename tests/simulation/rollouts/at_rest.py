@@ -3,37 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
 
-from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, total
 from controller.features.rollouts.status import rollout_message
 from controller.fleet.domain_rules import drift_correction_in
 from controller.fleet.facts import exists
-from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
+from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import delays_of
 from controller.fleet.twin.node import find_node
-from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
-from tests.simulation.rollouts.harness import Rollouts
+from tests.simulation.rollouts.counts import Counted, describe
+from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import (
     ROOT,
     VERSION,
-    Declaration,
-    Policy,
     Values,
     crosses_no_way_back,
 )
-from tests.simulation.rollouts.nodes import Node
-
-
-class Twin(NamedTuple):
-    """A node, and what the root knows about it."""
-
-    node: Node
-    declaration: Declaration
-    drift: NodeDrift
-    pins: dict[Policy, str]
 
 
 class AtRest:
@@ -63,15 +49,15 @@ class AtRest:
                 )
 
     def check(self) -> None:
-        """Checks that everything the root reports is true."""
+        """Checks that everything the root reports is true. The fleet must have no partition."""
         for twin, component, wanted in self._out_of_date():
             self._check_reason(twin, component, wanted)
-        for policy in self.export:
-            if (status := self.statuses.get(policy.name)) and status.waves:
-                self._check_counts(policy, status)
-                self._check_verdict(policy, status)
-        for name, status in self.statuses.items():
-            require(not total(status.waves, *IN_PROGRESS), "I19", f"a step of {name} never ends")
+        rollouts = self._rollouts
+        for status in self.statuses.values():
+            if status.waves:
+                Counted(rollouts, status, self.twins).check()
+        rollouts.budgets.check_at_rest(self.statuses.values())
+        rollouts.last_rest_ms, rollouts.has_recent_faults = rollouts.fleet.world.now_ms, False
 
     def unfinished(self) -> list[rollout_pb2.Rollout]:
         """Returns the rollouts that are not complete, except those of aborted jobs, which are final."""
@@ -100,9 +86,10 @@ class AtRest:
 
     def check_finished(self) -> None:
         """I19: all nodes are up to date, and all rollouts, jobs and prunes have completed."""
-        unfinished = [_describe(each) for each in self.unfinished()]
+        unfinished = [describe(each) for each in self.unfinished()]
         require(not unfinished, "I19", f"these never complete: {unfinished}")
         self.check_up_to_date()
+        self.check()
         require(not self._rollouts.users.to_prune, "I19", "a policy is never pruned")
 
     def _out_of_date(self) -> Iterator[tuple[Twin, str, Values]]:
@@ -182,54 +169,3 @@ class AtRest:
         return exists(self._state, ROOT, f"artifacts/{name}") and crosses_no_way_back(
             component.values, wanted
         )
-
-    def _check_counts(self, policy: Policy, status: rollout_pb2.Rollout) -> None:
-        """I25: a rollout counts all nodes that its target selects, and no more nodes than its subtree has."""
-        edits = self._rollouts.edits[policy]
-        target = edits.get(status.target_revision)
-        if target is None or self._rollouts.may_have_lost_writes:
-            return
-        # A domain that has finished does not count again when nodes join or leave.
-        settled = [
-            each
-            for each in self.twins
-            if each.node.reassigned_ms < target.time_ms and not each.node.was_moved
-        ]
-        least = sum(each.declaration.is_selected(policy, target.spec) for each in settled)
-        domains = len(self._rollouts.fleet.controllers)
-        most = sum(
-            domains if each.node.was_moved else policy.owner in each.declaration.path
-            for each in self.twins
-        )
-        require(
-            status.awaits_approval or least <= total(status.waves, *NODE_STATES) <= most,
-            "I25",
-            f"{_describe(status)}, but selects {least} nodes",
-        )
-
-    def _check_verdict(self, policy: Policy, status: rollout_pb2.Rollout) -> None:
-        """I24: COMPLETED leaves no node behind, and only nodes that had trouble count as failed."""
-        rollouts = self._rollouts
-        troubled = sum(
-            e.node.has_failed or e.node.was_offline or e.node.was_moved for e in self.twins
-        )
-        require(
-            total(status.waves, *FAILED) <= troubled or rollouts.may_have_lost_writes,
-            "I24",
-            f"{_describe(status)}, but {troubled} nodes had trouble",
-        )
-        if status.complete or status.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
-            for twin in self.twins:
-                specs = (rollouts.specs(twin.pins).get(policy), self.export[policy])
-                is_concerned = any(twin.declaration.is_selected(policy, each) for each in specs)
-                holds_latest = twin.pins.get(policy) == status.revision
-                require(
-                    holds_latest or not is_concerned,
-                    "I24",
-                    f"{_describe(status)}, but {twin.node.name} is behind",
-                )
-
-
-def _describe(status: rollout_pb2.Rollout) -> str:
-    counts = {each: count for each in NODE_STATES if (count := total(status.waves, each))}
-    return f"{status.name} {status.revision} is {enum_field_name(status, 'state')} ({status.reason}) with {counts}"

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from controller.features.rollouts.counts import NODE_STATES, total
+from controller.features.rollouts.counts import FAILED, NODE_STATES, total
 from controller.features.rollouts.engine import Decision
 from controller.features.rollouts.nodes import Start
-from controller.features.rollouts.rollout import record_of
+from controller.features.rollouts.rollout import Rollout, record_of
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, step_of
 from controller.fleet.assignment.states import BROKEN
@@ -33,7 +33,7 @@ from tests.simulation.rollouts.model import (
     crosses_no_way_back,
     values_of,
 )
-from tests.simulation.rollouts.nodes import Node, Update
+from tests.simulation.rollouts.nodes import Node
 from tests.simulation.world import InvariantViolated
 
 if TYPE_CHECKING:
@@ -64,6 +64,12 @@ class Checks:
         """Returns whether any domain's slots for a policy or job have had more than one holder."""
         return any(run.name == name and len(each) > 1 for run, each in self._holders.items())
 
+    def has_run(self, node: Node, job: str) -> bool:
+        """Returns whether a node has run a job's command successfully."""
+        return any(
+            self.jobs[each] == job and succeeded for each, succeeded in node.commands.items()
+        )
+
     def trace(self, controller: str, node: Node, record: Assignment) -> None:
         """Prints a node's new assignment in a verbose simulation."""
         if self._world.verbose:
@@ -83,7 +89,7 @@ class Checks:
             (e, Assignments(proposal, run.domain).of(f"nodes/{e.node}")) for e in decision.starts
         ]
         yield
-        self._check_record(run, record, record_of(proposal, run, run.domain))
+        self._check_record(decision.rollout, record, record_of(proposal, run, run.domain))
         for start, old in before:
             node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
             if new.record == old.record:
@@ -95,14 +101,18 @@ class Checks:
                 revision = new.assignments.revision(policy.name, pinned.get(policy.name, ""))
                 if revision is not None and new.pinned(policy.name) != old.pinned(policy.name):
                     self._check_step(revision, start, old, new)
+            if [e.id for e in new.record.steps] == [e.id for e in old.record.steps]:
+                self._check_pin(node, old, new)
             if run.is_job:
+                self._check_job_step(run, start, new)
                 command_id = new.record.steps[-1].command_id
                 self.jobs[command_id] = run.name
                 known = _commands_for(proposal.state, node) | self._moved_commands[node]
                 self._known_commands.setdefault((command_id, node), known)
 
-    def _check_record(self, run: Run, before: RolloutRun, record: RolloutRun) -> None:
-        """I24: no more nodes count as updated than have soaked."""
+    def _check_record(self, rollout: Rollout, before: RolloutRun, record: RolloutRun) -> None:
+        """I24: no more nodes count as updated than have soaked. I20: only a user can accept a failed canary."""
+        run, nodes = rollout.run, self._rollouts.nodes
         if record == before:
             return
         self._holders[run].add(record.holder)
@@ -114,16 +124,59 @@ class Checks:
                 else ""
             )
             self._world.trace(f"{record.holder} counts {run.name} {record.target} {counts} {state}")
-        if edit := self._rollouts.edits.get(Policy(run.owner, run.id), {}).get(record.target):
-            nodes = self._rollouts.nodes
-            # A node that has moved can be counted in several domains, and its result can arrive without its step.
-            if not any(nodes[name].was_moved for name, _ in edit.steps):
-                soaked = {name for name, step in edit.steps if step in nodes[name].soaked}
+        was_released = before.target == record.target and before.released_waves > 1
+        if record.released_waves > 1 and not (
+            was_released or rollout.is_stable or rollout.skips_waves
+        ):
+            require(
+                not total(record.waves[:1], *FAILED) or not rollout.epoch.endswith("/0"),
+                "I20",
+                f"{run.name} opens a wave although a canary has failed",
+            )
+        if run.is_job:
+            soaked = {name for name, node in nodes.items() if self.has_run(node, run.name)}
+        elif edit := self._rollouts.edits[Policy(run.owner, run.id)].get(record.target):
+            soaked = {name for name, step in edit.steps if step in nodes[name].soaked}
+        else:
+            return
+        # Until all domains have reported, a node that has moved can be counted in each of them.
+        require(
+            total(record.waves, "succeeded") <= sum(1 + nodes[name].moves for name in soaked),
+            "I24",
+            f"{run} counts more updated nodes than {soaked}",
+        )
+
+    def _check_pin(self, node: Node, old: AssignedNode, new: AssignedNode) -> None:
+        """I18: a pin without a step, and so without a slot, gives the node nothing new to run."""
+        rollouts = self._rollouts
+        declaration = rollouts.declaration(new.facts, new.domain, node)
+        before, after = (declaration.merge(rollouts.specs(rollouts.pins(e))) for e in (old, new))
+        for name, wanted in after.items():
+            if VERSION in wanted and wanted != before.get(name):
+                state = new.report.state_of(name)
+                running = {VERSION: 0} | values_of(state.version, state.configuration)
                 require(
-                    total(record.waves, "succeeded") <= len(soaked),
-                    "I24",
-                    f"{run} counts more updated nodes than {soaked}",
+                    wanted == running or crosses_no_way_back(running, wanted),
+                    "I18",
+                    f"{node.name} is assigned {name} {wanted} without a slot",
                 )
+
+    def _check_job_step(self, run: Run, start: Start, new: AssignedNode) -> None:
+        """I20: only a canary runs a job before one has run it successfully."""
+        lead, nodes = record_of(new.facts, run, run.owner), self._rollouts.nodes.values()
+        if not (start.kind.is_broken or self._is_canary(run.name, lead, start, new)):
+            require(
+                any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
+                "I20",
+                f"{start.node} gets {run.name}, but no canary has run it",
+            )
+
+    def _is_canary(self, name: str, lead: RolloutRun, start: Start, node: AssignedNode) -> bool:
+        waves = self._rollouts.users.strategies[name].waves
+        is_tagged = waves and waves[0].node_filter
+        return start.node in lead.canaries or (
+            CANARY in node.declaration.tags if is_tagged else start.wave == 0
+        )
 
     def _check_step(
         self, revision: Revision, start: Start, old: AssignedNode, new: AssignedNode
@@ -144,11 +197,7 @@ class Checks:
             return
         lead = record_of(new.facts, Run(policy.owner, policy.owner, policy.subject), policy.owner)
         lead = lead if lead.target == revision.id else RolloutRun()
-        waves = self._rollouts.users.strategies[name].waves
-        is_canary = (
-            CANARY in new.declaration.tags if waves and waves[0].node_filter else start.wave == 0
-        )
-        if is_canary or node.name in lead.canaries:
+        if self._is_canary(name, lead, start, new):
             return
         is_update = step.id != last.id
         is_open = revision.is_stable or max(1, start.wave) < lead.released_waves
@@ -160,7 +209,7 @@ class Checks:
         if (
             is_update
             and node.reassigned_ms < edit.time_ms
-            and not self._rollouts.may_have_lost_writes
+            and (edit.last_rest_ms or not self._rollouts.may_have_lost_writes)
         ):
             has_soaked = any(each in nodes[canary].soaked for canary, each in edit.steps)
             require(has_soaked, "I20", f"{described}, but no canary has soaked")
@@ -216,31 +265,10 @@ class Checks:
 
     # Nodes.
 
-    def update_started(self, update: Update) -> None:
-        """I18: the nodes that a policy is updating or has taken down fit into its budget, across revisions."""
-        rollouts, policy = self._rollouts, update.policy
-        if not policy or rollouts.may_have_lost_writes or self.has_replaced_holder(policy):
-            return
-        unavailable = [
-            node.name
-            for node in rollouts.nodes.values()
-            if (node.update and node.update.policy == policy)
-            or any(each.broken_by == policy for each in node.components.values())
-            if not (
-                node.was_moved or node.has_failed_late or rollouts.fleet.is_retired(node.domain)
-            )
-        ]
-        budget = rollouts.users.strategies[policy].max_unavailable
-        require(
-            len(unavailable) <= budget,
-            "I18",
-            f"{policy} disrupts {unavailable} with a budget of {budget}",
-        )
-
     def command_started(self, node: Node, command_id: str) -> None:
         """I28: a node runs a job's command once."""
         job, known = self.jobs[command_id], self._known_commands
-        may_have_failed = node.has_failed or node.was_moved or self._rollouts.may_have_lost_writes
+        may_have_failed = node.has_failed or node.moves or self._rollouts.may_have_lost_writes
         if may_have_failed and job in self._rollouts.users.retried_jobs:
             return
         for other in node.commands:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.facts import Facts, authority_in
+from controller.fleet.twin.drift import NodeDrift
 from federation.state.applied import Applied
 from souverix.v1 import policy_pb2
 from tests.simulation.disasters.bundles import exchange
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.replica import Replica
+from tests.simulation.rollouts.budgets import Budgets
 from tests.simulation.rollouts.checks import Checks
 from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy
@@ -22,6 +24,15 @@ from tests.simulation.world import InvariantViolated
 
 #: The number of ticks within which a fleet must come to rest.
 MAX_TICKS = 600
+
+
+class Twin(NamedTuple):
+    """A node, and what the root knows about it."""
+
+    node: Node
+    declaration: Declaration
+    drift: NodeDrift
+    pins: dict[Policy, str]
 
 
 class Rollouts:
@@ -39,7 +50,9 @@ class Rollouts:
         #: The domains whose controllers cannot connect to their parents.
         self.partitioned: set[str] = set()
         self.command_failure_rate = 0.0
-        self.checks, self.users = Checks(self), Users(self)
+        #: When the fleet was last checked at rest, and whether it can have had faults other than partitions since.
+        self.last_rest_ms, self.has_recent_faults = 0, True
+        self.checks, self.budgets, self.users = Checks(self), Budgets(self), Users(self)
         self._timers = 0
 
     @property

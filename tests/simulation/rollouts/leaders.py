@@ -190,7 +190,7 @@ class Leader:
             if followed.is_changed:
                 self._submit(node, partial(self._write_assignment, node=node))
         self._set_deadline(node, followed.deadline_ms if followed else None)
-        if node.was_moved:
+        if node.moves:
             self._has_stale_rows = True
             if half_moves(state, self._me, subject):
                 self._replica.submit(partial(finish_moves, subject=subject), lambda *_: None)
@@ -240,7 +240,8 @@ class Leader:
         is_here, is_calling = placement.domain == domain, node.is_online and node.domain == domain
         self._send_commands(node, is_connected=is_here and is_calling)
         if not is_here:
-            if is_calling:
+            if is_calling and placement.epoch >= node.placement_epoch:
+                node.placement_epoch = placement.epoch
                 self._rollouts.redirect(node, placement.domain)
             return
         link = LINK_STATE.read(state, domain, node.subject)

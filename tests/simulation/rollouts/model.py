@@ -59,6 +59,8 @@ class Edit:
     #: None: the policy was deleted.
     spec: policy_pb2.PolicySpec | None
     time_ms: int
+    #: When the fleet was last at rest before the edit, or 0 if the edit was made during the initial faults.
+    last_rest_ms: int
     #: The domains that required an approval for their subtree when the revision was written.
     approval_domains: set[str]
     is_approved: bool = False

@@ -79,6 +79,8 @@ class Node:
         self.name, self.subject = name, f"nodes/{name}"
         #: The domain whose controller the agent connects to.
         self.domain = domain
+        #: The latest move that the node has followed. It waits at a controller that knows only an earlier one.
+        self.placement_epoch = 0
         self.is_online = True
         self.components = {each: Component() for each in COMPONENTS}
         self.update: Update | None = None
@@ -90,7 +92,8 @@ class Node:
         self.open_steps: list[Step] = []
         #: Whether each command succeeded, by ID.
         self.commands: dict[str, bool] = {}
-        self.was_offline = self.was_moved = self.has_failed = self.has_failed_late = False
+        self.was_offline = self.has_failed = False
+        self.moves = 0
         #: When the node was last created, retagged or moved.
         self.reassigned_ms = 0
         self.report = node_pb2.ActualState()
@@ -196,7 +199,8 @@ class Node:
             )
             record.start_time.FromMilliseconds(self._next_report_ms())
             component.updates = [record, *component.updates][:UPDATES_KEPT]
-        self._rollouts.checks.update_started(update)
+        if update.policy:
+            self._rollouts.budgets.check(update.policy)
         self._set_state(update, node_pb2.UPDATE_STATE_APPLYING)
         self._rollouts.after(self._world.between(30, 300), self._apply, update)
 
@@ -258,7 +262,8 @@ class Node:
     def _fail_late(self, component: Component) -> None:
         if FAILS_LATE in component.values.values() and self.update is None:
             self._world.trace(f"{self.name} fails late")
-            component.is_down = self.has_failed = self.has_failed_late = True
+            component.is_down = self.has_failed = True
+            self._rollouts.budgets.exempt.add(self)
             self.inspect()
 
     def _set_state(self, update: Update, state: node_pb2.UpdateState) -> None:

@@ -41,9 +41,6 @@ FIXED = 6
 #: The share of fleets with drift correction, with `noWayBack`, with required approvals, and with a job.
 WITH_CORRECTION, WITH_NO_WAY_BACK, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
 
-#: The share of fleets that end with changes which must have no effect.
-WITH_NO_OPS = 0.3
-
 #: How many rounds of fixes a fleet may need. A fix can uncover another policy's bad value, which stops it again.
 MAX_REPAIRS = 6
 
@@ -110,12 +107,12 @@ class RandomHistory:
                 node.set_online(True)
         at_rest = self._repair()
         at_rest.check_finished()
-        if self._world.happens(WITH_NO_OPS):
-            self._check_inert(at_rest)
-            self._check_no_restarts(at_rest)
+        self._check_inert(at_rest)
+        self._check_no_restarts(at_rest)
 
     def start_last_rollout(self) -> None:
         """Starts a rollout that must reach every node one by one, without further help from users."""
+        self._rollouts.has_recent_faults = True
         self._users.strategies[(policy := Policy(ROOT, "last")).name] = strategy(
             max_failures=len(self._rollouts.nodes)
         )
@@ -131,6 +128,7 @@ class RandomHistory:
         for node, declaration, *_ in (
             AtRest(self._rollouts).twins if self._rollouts.may_have_lost_writes else ()
         ):
+            node.placement_epoch = 0
             if node.domain != declaration.path[-1]:
                 self._rollouts.redirect(node, declaration.path[-1])
 
@@ -305,6 +303,7 @@ class RandomHistory:
             (6, lambda: users.edit(policy, changes)),
             (3, lambda: users.edit(policy, pick((changes, {})), **self._pick_settings())),
             (2, lambda: self._edit_concurrently(policy, changes)),
+            (2, lambda: users.set_budget(policy, self._world.between(1, 3))),
             (1, lambda: users.delete(policy)),
             (1, lambda: self._rename(policy)),
             (1, lambda: users.control(policy, "undo", skip_waves=self._world.happens(0.3))),

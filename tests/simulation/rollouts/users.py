@@ -164,6 +164,17 @@ class Users:
 
         self._submit(policy.owner, write, at)
 
+    def set_budget(self, policy: Policy, budget: int) -> None:
+        """Changes the budget of a staged policy, which creates no revision."""
+
+        def write(context: WriteContext) -> None:
+            if (spec := policy.read(context.proposal)) and spec.HasField("strategy"):
+                self._world.trace(f"{policy.name} gets a budget of {budget}")
+                spec.strategy.max_unavailable = budget
+                self._write_policy(context, policy, spec)
+
+        self._submit(policy.owner, write)
+
     def delete(self, policy: Policy) -> None:
         """Deletes a policy without waiting for others."""
         self._submit(policy.owner, partial(self._write_policy, policy=policy, spec=None))
@@ -242,12 +253,14 @@ class Users:
         yield
         latest, spec = history_of(proposal, *policy).latest, policy.read(proposal)
         edits = self._rollouts.edits.setdefault(policy, {})
+        if spec is not None:
+            self._rollouts.budgets.written(policy.name, spec.strategy.max_unavailable)
         if latest is None or latest.id in edits:
             return
         requiring = set(self.approval_domains)
         if spec is not None and spec.enforced:
             requiring &= set(proposal.state.authority.path_of(policy.owner) or ())
-        edits[latest.id] = Edit(spec, self._world.now_ms, requiring)
+        edits[latest.id] = Edit(spec, self._world.now_ms, self._rollouts.last_rest_ms, requiring)
         self._fleet.history.figures.rollouts += latest.is_staged
         if not latest.is_staged:
             self.unstaged_components.update(*(spec_of(each.spec) for each in edits.values()))
@@ -351,7 +364,8 @@ class Users:
             if source != domain:
                 self._rollouts.checks.node_moving(proposal.state, node)
                 move_assigned_node(proposal, node.subject, source, domain, principal=AUTHOR)
-                node.was_moved = True
+                node.moves += 1
+                self._rollouts.budgets.exempt.add(node)
                 self._reassigned(node, f"moves from {source} to {domain}")
 
         self._submit(ROOT, write)

@@ -1,0 +1,70 @@
+"""I18: the nodes that a policy is updating or has taken down fit into its budget, across revisions.
+
+Restores, transfers, moves, late failures and budget reductions can all exceed a budget for a while. These exceptions
+end when the fleet is at rest, because every controller then knows which slots are in use.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from souverix.v1 import rollout_pb2
+from tests.simulation.rollouts.checks import require
+from tests.simulation.rollouts.nodes import Node
+
+if TYPE_CHECKING:
+    from tests.simulation.rollouts.harness import Rollouts
+
+
+class Budgets:
+    """Checks the budgets of all policies. The checks raise `InvariantViolated`."""
+
+    def __init__(self, rollouts: Rollouts) -> None:
+        self._rollouts = rollouts
+        #: The nodes that may be down without a slot, or hold one that was never granted.
+        self.exempt: set[Node] = set()
+        #: The largest budget of each policy that a controller may still be spending.
+        self._limits = Counter[str]()
+
+    def written(self, policy: str, budget: int) -> None:
+        """Records a budget that a user has written."""
+        self._limits[policy] = max(self._limits[policy], budget)
+
+    def check(self, policy: str) -> None:
+        """Checks a policy's budget when one of its updates starts."""
+        rollouts = self._rollouts
+        is_unknown = rollouts.may_have_lost_writes or rollouts.checks.has_replaced_holder(policy)
+        if is_unknown and rollouts.has_recent_faults:
+            return
+        unavailable = [
+            node.name
+            for node in rollouts.nodes.values()
+            if (node.update and node.update.policy == policy)
+            or any(each.broken_by == policy for each in node.components.values())
+            if not (node in self.exempt or rollouts.fleet.is_retired(node.domain))
+        ]
+        require(
+            len(unavailable) <= self._limits[policy],
+            "I18",
+            f"{policy} disrupts {unavailable} with a budget of {self._limits[policy]}",
+        )
+
+    def check_at_rest(self, statuses: Iterable[rollout_pb2.Rollout]) -> None:
+        """Checks that only nodes in trouble still hold slots, and ends the exceptions."""
+        rollouts, nodes = self._rollouts, self._rollouts.nodes.values()
+        if rollouts.may_have_lost_writes and rollouts.has_recent_faults:
+            self.exempt.update(nodes)
+        troubled = {node for node in nodes if node.is_down or not node.is_online}
+        self.exempt &= troubled
+        for status in statuses:
+            require(
+                status.used <= len(troubled),
+                "I18",
+                f"{status.name} uses {status.used} slots, but {len(troubled)} nodes are down or offline",
+            )
+            if not status.awaits_approval:
+                self._limits[status.name] = status.budget
+            # A repair reuses the node's slot, even if the budget no longer covers it.
+            self.written(status.name, status.used)

@@ -1,0 +1,167 @@
+"""Compares the counts of `rollout status` and `rollout explain` with each other and with the nodes, at rest."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, UNFINISHED, total
+from controller.features.rollouts.nodes import RolloutNodes
+from controller.features.rollouts.rollout import rollout_of
+from controller.features.rollouts.status import run_named
+from controller.features.rollouts.verdict import advise
+from souverix.formatting import enum_field_name
+from souverix.v1 import advice_pb2, rollout_pb2
+from tests.simulation.rollouts.harness import Rollouts, Twin
+from tests.simulation.rollouts.model import CANARY, Policy
+from tests.simulation.rollouts.nodes import Node
+from tests.simulation.world import InvariantViolated
+
+_UPDATING = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
+
+
+class Counted:
+    """How the root counts the nodes of one policy or job."""
+
+    def __init__(
+        self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]
+    ) -> None:
+        self._rollouts, self._status, self._twins = rollouts, status, twins
+        self._run, self._policy = run_named(status.name), Policy(status.domain, status.id)
+        self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
+        self._states, self._waves = dict[Node, str](), dict[Node, int]()
+        root = rollouts.replica()
+        snapshot = rollouts.leaders[root].snapshot()
+        paths = {each.declaration.path for each in twins if status.domain in each.declaration.path}
+        for path in sorted(paths):
+            rollout = rollout_of(root.state, self._run._replace(domain=path[-1]))
+            assert rollout is not None
+            selection = RolloutNodes(root.state, rollout).select(snapshot)
+            for index, state in enumerate(selection.states):
+                node = rollouts.nodes[selection.node(index)]
+                self._states[node], self._waves[node] = NODE_STATES[state], selection.waves[index]
+
+    def check(self) -> None:
+        """Raises `InvariantViolated` if a count or a verdict is untrue, or if a node waits for no reason."""
+        self._require(not total(self._status.waves, *IN_PROGRESS), "I19", "a step never ends")
+        if self._status.awaits_approval:
+            return  # Domains may be counting different revisions.
+        self._check_counts()
+        self._check_verdict()
+        self._check_progress()
+        for twin in self._twins:
+            if twin.node.is_online and twin.node in self._states:
+                self._require(self._is_true(twin), "I24", f"that is untrue of {twin.node.name}")
+
+    def _check_counts(self) -> None:
+        """I25: each selected node is counted exactly once, in its wave and its state."""
+        status, target = self._status, self._target
+        has_canary = any(each.node_filter for each in status.strategy.waves)
+        for node, declaration, *_ in self._twins:
+            if target and declaration.is_selected(self._policy, target.spec):
+                self._require(node in self._states, "I25", f"{node.name} is missing")
+            if has_canary and CANARY in declaration.tags:
+                self._require(not self._waves.get(node), "I25", f"{node.name} is a canary")
+        if self._run.is_job and status.state not in (*_UPDATING, rollout_pb2.ROLLOUT_STATE_PAUSED):
+            return
+        if status.target_revision == status.stable_revision and not total(
+            status.waves, *UNFINISHED
+        ):
+            self._check_final_counts()
+            return
+        counted = +Counter(
+            {
+                (n, state): getattr(wave, state)
+                for n, wave in enumerate(status.waves)
+                for state in NODE_STATES
+            }
+        )
+        explained = Counter(zip(self._waves.values(), self._states.values(), strict=True))
+        self._require(counted == explained, "I25", f"the waves have {dict(counted)}")
+
+    def _check_final_counts(self) -> None:
+        """I25: a finished rollout does not count again, so it may be off by the nodes that have joined or left."""
+        target, least, most = self._target, 0, 0
+        if target is None:
+            return
+        for node, declaration, *_ in self._twins:
+            if node.reassigned_ms >= target.last_rest_ms:
+                most += 1 + node.moves
+            else:
+                least += declaration.is_selected(self._policy, target.spec)
+                most += self._policy.owner in declaration.path
+        most += len(self._rollouts.nodes) - len(self._twins)
+        is_plausible = least <= total(self._status.waves, *NODE_STATES) <= most
+        self._require(is_plausible, "I25", f"it concerns {least} to {most} nodes")
+
+    def _check_verdict(self) -> None:
+        """I24: COMPLETED leaves no node behind, and a rollout with a failed canary is not SAFE."""
+        status = self._status
+        is_complete = status.complete or status.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
+        for twin in self._twins if is_complete and not self._run.is_job else ():
+            self._require(self._holds(twin, status.revision), "I24", f"{twin.node.name} is behind")
+        if (
+            status.strategy.waves
+            and advise(status, ())[0] == advice_pb2.ADVICE_SAFE
+            and not is_complete
+        ):
+            canaries = {state for node, state in self._states.items() if not self._waves[node]}
+            self._require(canaries.isdisjoint(FAILED), "I24", "it is SAFE despite a failed canary")
+
+    def _check_progress(self) -> None:
+        """I19: after a successful canary, nodes wait only for slots. In particular, an offline node delays no other."""
+        status, states = self._status, set(self._states.values())
+        lacks_slots = status.used >= status.budget or self._rollouts.checks.has_replaced_holder(
+            status.name
+        )
+        if status.state in _UPDATING and not lacks_slots:
+            self._require(not {"succeeded", "ready"} <= states, "I19", "it has stalled")
+
+    def _is_true(self, twin: Twin) -> bool:
+        """I24: returns whether an online node is what it is counted as."""
+        rollouts, node, state = self._rollouts, twin.node, self._states[twin.node]
+        if self._run.is_job:
+            if state in FAILED:
+                may_lack_result = (
+                    node.was_offline or node.moves > 0 or rollouts.may_have_lost_writes
+                )
+                return node.has_failed or may_lack_result
+            return state != "succeeded" or rollouts.checks.has_run(node, self._status.name)
+        holds_target = self._holds(twin, self._status.target_revision)
+        match state:
+            case "ready":
+                return not holds_target
+            case "deferred":
+                return node.has_failed or rollouts.may_have_lost_writes
+            case "failed":
+                return node.has_failed
+            case "stuck" | "silent":
+                return node.is_down
+            case "succeeded" if self._target:
+                return holds_target and any(
+                    (node.name, e) in self._target.steps for e in node.soaked
+                )
+        return holds_target
+
+    def _holds(self, twin: Twin, revision: str) -> bool:
+        edits, pinned = self._rollouts.edits[self._policy], twin.pins.get(self._policy)
+        specs = (edits[each].spec for each in (pinned, revision) if each)
+        return pinned == revision or not any(
+            twin.declaration.is_selected(self._policy, e) for e in specs
+        )
+
+    def _require(self, condition: bool, invariant: str, problem: str) -> None:
+        if not condition:
+            nodes = {
+                node.name: f"{state} in wave {self._waves[node]}"
+                for node, state in self._states.items()
+            }
+            raise InvariantViolated(
+                invariant, f"{describe(self._status)} and explains {nodes}, but {problem}"
+            )
+
+
+def describe(status: rollout_pb2.Rollout) -> str:
+    """Summarizes a status for an error message."""
+    counts = {each: count for each in NODE_STATES if (count := total(status.waves, each))}
+    return f"{status.name} {status.revision} is {enum_field_name(status, 'state')} ({status.reason}) with {counts}"
