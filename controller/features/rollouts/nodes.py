@@ -323,7 +323,9 @@ class RolloutNodes:
                     rollout, outline, is_selected=bool(inputs[first]), is_open=bool(is_open[first])
                 )
             standing = standing_in(values["standings"].values[inputs[first]], rollout.run.name)
-            is_harmless = changes_nothing and standing is not None and not standing.changes
+            # The standing is based on the last report, which an update in progress is about to invalidate.
+            may_change = standing is None or standing.changes or in_progress(outline) is not None
+            is_harmless = changes_nothing and not may_change
             return _policy_class(
                 rollout.history, standing, outline, is_open=bool(is_open[first]) or is_harmless
             )
