@@ -56,6 +56,7 @@ def test_a_job_is_controlled_separately_from_a_policy_of_the_same_name(fleet: Fl
     fleet.root.ctl("create policy global/sip --config app:port=1 --wave 10% --yes")
     fleet.root.ctl("create job global/sip --action restart --yes")
     fleet.advance(seconds=10)
+    assert "selects this node" in console_page(fleet, "/nodes/offline").text
 
     console_page(fleet, "/do/pause-rollout?name=domains/global/jobs/sip&job=yes", {})
 

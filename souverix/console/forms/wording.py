@@ -49,7 +49,8 @@ def explanation(line: CommandLine, error: ClientError) -> str:
 def field_of(line: CommandLine, form: Form, error: ClientError) -> str:
     """Returns the visible field that an error is about, or an empty text."""
     names = [error.field] if isinstance(error, WrongField) else []
-    names += _FLAG.findall(f"{error.message} {error.next_step}")
+    flags = _FLAG.findall(f"{error.message} {error.next_step}")
+    names += [flag for flag in flags if form.get(flag)] + flags
     if isinstance(error, Refused):
         path = re.findall(r"\w+", error.metadata.get("field", ""))
         names += [

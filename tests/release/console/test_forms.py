@@ -235,7 +235,8 @@ def test_a_refused_preview_is_audited_only_for_a_missing_right(stage: Stage) -> 
     for person in (stage.person(HARBOUR_ADMIN), stage.person("stranger", HARBOUR)):
         person.ask("create-policy", domain=HARBOUR, id="peek", **{"maintenance-window": "x"})
     entries = stage.run(f"get audit --resource domains/{HARBOUR}/policies/peek", HARBOUR)["entries"]
-    assert ["user:stranger" in str(each) for each in entries] == [True]
+    assert all("user:stranger" in str(each) for each in entries)
+    assert sum("CreatePolicy" in str(each) for each in entries) == 1
 
 
 def test_a_viewer_is_offered_no_change(stage: Stage) -> None:

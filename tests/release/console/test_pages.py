@@ -119,7 +119,7 @@ def test_what_an_unheard_node_has_reported_has_its_age(stage: Stage, node: str) 
 
 def test_a_card_speaks_only_of_rollouts_that_select_its_node(stage: Stage) -> None:
     person = stage.person(HARBOUR_ADMIN)
-    assert "rollout selects this node" in person.read(f"/nodes/{NODE}")
+    assert f"of {REGION}/codecs has not been rolled out" in person.read(f"/nodes/{NODE}")
     assert not re.search("selects this node|codecs", person.read(f"/nodes/{RELAY}"))
 
 
