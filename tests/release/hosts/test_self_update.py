@@ -180,7 +180,11 @@ def test_souverix_updates_itself_and_falls_back(
 
     # The command ends although its agent is restarted meanwhile.
     offer("1.1", starts=True)
-    ctl("command", "apply-desired", NODE, "--wait", "--ttl", "10m")
+    with ctl.start("command", "apply-desired", NODE, "--wait", "--ttl", "10m") as command:
+        try:
+            assert command.wait(DEADLINE_S) == 0
+        finally:
+            command.kill()
     good = {(component, "1.1", "SUCCEEDED") for component in COMPONENTS}
     wait_until(lambda: good <= updates(), "the good versions")
     wait_until(lambda: versions() == dict.fromkeys(COMPONENTS, "1.1"), "the report of 1.1")
