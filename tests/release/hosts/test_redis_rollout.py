@@ -109,12 +109,14 @@ class Fleet:
         self.ctl("create", "artifact", f"global/redis-{version[0]}", "--kind", "files", *content)
 
     def edit(self, old: str, new: str) -> Printed:
+        """Edits the file, checks that `diff` detects the edit, and applies the file."""
         self.file.write_text(self.file.read_text().replace(old, new))
+        if "!secret" in new:
+            self.ctl("create", "secrets", "-f", self.file)
+        assert "plan: " in self.diff(ExitCode.DIFFERENT)
         return self.apply()
 
     def apply(self) -> Printed:
-        if "!secret" in self.file.read_text():
-            self.ctl("create", "secrets", "-f", self.file)
         return self.ctl("apply", "--prune", "--yes", "-f", self.file)
 
     def diff(self, code: int = ExitCode.OK) -> str:
@@ -163,6 +165,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 def test_redis_follows_its_file(fleet: Fleet) -> None:
     rollout = Rollout(fleet.ctl, "global/redis")
     fleet.file.write_text(FLEET_FILE)
+    fleet.ctl("create", "secrets", "-f", fleet.file)
     assert "plan: updates 3 nodes" in fleet.apply().out
     rollout.reaches("COMPLETED", succeeded=3)
     assert (fleet.versions("leaked"), fleet.diff()) == (["1.0"] * 3, "")
@@ -179,6 +182,7 @@ def test_redis_follows_its_file(fleet: Fleet) -> None:
     fleet.edit(ciphertext, "!secret fresh")
     rollout.reaches("TAIL", succeeded=2, deferred=1)
     assert fleet.versions("leaked") == ["", "", "1.0"]
+    assert fleet.versions("fresh") == ["2.0", "2.0", ""]
     assert "is TAIL" in fleet.diff()
 
     fleet.link.heal()
@@ -192,22 +196,34 @@ def test_redis_follows_its_file(fleet: Fleet) -> None:
     rollout.reaches("ABORTED", succeeded=2, unchanged=1)
     assert (fleet.versions("fresh"), fleet.process_ids()[1:]) == (["2.0"] * 3, others)
     assert "degraded" in fleet.diff(ExitCode.STOPPED)
+    assert f"canary in {NEAR}" in rollout.do("status")
 
-    # Neither the revert nor a rename restarts a server.
-    running = fleet.process_ids()
+    # Applying the unchanged file does not try the bad release again.
+    running, revisions = fleet.process_ids(), rollout.revisions()
+    fleet.apply()
+    assert (rollout.status()[0], rollout.revisions()) == ("ABORTED", revisions)
+
+    # Neither a Git revert nor a rename restarts a server.
     assert "plan: updates no node" in fleet.edit('"3.0"', '"2.0"').out
     rollout.reaches("COMPLETED", unchanged=3)
-    assert (fleet.process_ids(), fleet.diff()) == (running, "")
+    assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
+    assert fleet.process_ids() == running
 
     renamed = Rollout(fleet.ctl, "global/cache")
     assert "waiting to prune" in fleet.edit("global/redis", "global/cache").out
     renamed.reaches("COMPLETED", unchanged=3)
     fleet.apply()
     rollout.reaches("COMPLETED")
-    assert (fleet.process_ids(), fleet.diff()) == (running, "")
+    policies = fleet.ctl("get", "policies", "-o", "json").json["policies"]
+    assert [each["id"] for each in policies] == ["cache"]
+    assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
+    assert fleet.process_ids() == running
 
     # A new node starts with the current version and password.
     fleet.add_node("far-2", FAR)
     wait_until(lambda: fleet.versions("fresh") == ["2.0"] * 4, "Redis on the new node")
+    renamed.reaches("COMPLETED", unchanged=4)
     renamed.explains("SAFE")
+    query = ("get", "nodes", "--filter", "version = 2.0 AND drift.state = IN_SPEC", "-o", "name")
+    wait_until(lambda: len(fleet.ctl(*query).out.split()) == 4, "four nodes without drift")
     assert (fleet.versions("leaked"), fleet.diff()) == ([""] * 4, "")
