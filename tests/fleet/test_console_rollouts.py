@@ -102,7 +102,7 @@ def test_a_strategy_is_removed(fleet: Fleet) -> None:
 
     spec = fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
     assert spec == {"components": {"app": {"configuration": {"port": 1}}}}
-    assert "Remove strategy" not in console_page(fleet, PAGE).text
+    assert not re.search("Remove strategy|Override freezes", console_page(fleet, PAGE).text)
 
 
 def test_an_edit_without_a_plan_is_saved(fleet: Fleet) -> None:

@@ -145,14 +145,17 @@ def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
     state = label(rollout, "state")
     if control == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
-    if control in ("undo", "override"):
-        return "it is a job" if is_job(rollout) else ""
+    if control in ("undo", "override") and is_job(rollout):
+        return "it is a job"
+    if control == "undo":
+        return ""
     if not rollout.HasField("strategy"):
         return "the policy has no strategy"
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
     is_job_over = is_job(rollout) and state in ("aborted", "expired")
     is_effective = {
         "pause": state in ("", "running", "tail"),
+        "override": state != "aborted",
         "resume": state == "paused",
         "retry": (has_failures or state in ("paused", "aborted")) and not is_job_over,
         "abort": state in ("", "running", "paused")
