@@ -64,7 +64,7 @@ class Budgets:
                 "I18",
                 f"{status.name} uses {status.used} slots, but {len(troubled)} nodes are down or offline",
             )
-            if not status.awaits_approval:
+            if status.budget and not status.awaits_approval:
                 self._limits[status.name] = status.budget
             # A repair reuses the node's slot, even if the budget no longer covers it.
             self.written(status.name, status.used)

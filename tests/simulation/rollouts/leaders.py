@@ -66,7 +66,7 @@ class Leader:
         self._deadlines_ms: dict[Run | Node, int] = {}
         self._latest_ms = 0
         self._unreachable: set[str] = set()
-        self._pending_writes, self._is_scheduled, self._has_stale_rows = 0, False, True
+        self._pending_writes, self._is_scheduled = 0, False
         self.queue([*self._engine.runs(), *rollouts.nodes.values()])
         self.tick()
 
@@ -95,7 +95,6 @@ class Leader:
             or any(map(affects_assignments, applied.except_nodes()))
         ):
             self._desired, self._assignments = DesiredStates(self._state), {}
-            self._has_stale_rows = True
             self.queue(nodes.values())
         subjects = (*applied.nodes(), *(key.subject for key in applied.of(DELIVERY)))
         names = {subject.rpartition("/")[2] for subject in subjects}
@@ -133,17 +132,24 @@ class Leader:
     def _work(self) -> None:
         if self._rollouts.leaders.get(self._replica) is not self or not self._replica.is_leader:
             return
-        for node in [key for key in self._queue if isinstance(key, Node)]:
+        nodes = [key for key in self._queue if isinstance(key, Node)]
+        for node in nodes:
             del self._queue[node]
             self._serve(node)
             self._reconcile_node(node)
-        if self._has_stale_rows:
-            self._has_stale_rows = False
-            self.snapshot()
+        self._refresh_rows(nodes)
         for run in [key for key in self._queue if isinstance(key, Run)]:
             self._reconcile_run(run)
         self._is_scheduled = False
         self.queue(())
+
+    def _refresh_rows(self, nodes: list[Node]) -> None:
+        """Does the read model's background work. To save CPU time, the rows of other controllers' nodes lag behind."""
+        drives = self._engine.roles.drives
+        if self._live.has_stale_rows():
+            self.snapshot()
+        elif own := [each.subject for each in nodes if each.moves or drives(each.domain)]:
+            self._live.update_now(own)
 
     def _set_deadline(self, key: Run | Node, deadline_ms: int | None) -> None:
         self._deadlines_ms.pop(key, None)
@@ -186,12 +192,11 @@ class Leader:
         if domain := self._own_domain_of(state, node):
             if domain not in self._assignments:
                 self._assignments[domain] = Assignments(state, domain)
-            followed, self._has_stale_rows = self._follow(self._assignments[domain], node), True
+            followed = self._follow(self._assignments[domain], node)
             if followed.is_changed:
                 self._submit(node, partial(self._write_assignment, node=node))
         self._set_deadline(node, followed.deadline_ms if followed else None)
         if node.moves:
-            self._has_stale_rows = True
             if half_moves(state, self._me, subject):
                 self._replica.submit(partial(finish_moves, subject=subject), lambda *_: None)
             elif late_writes(state, self._me, subject):
