@@ -24,7 +24,14 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
-from federation.events.aspects import ACTUAL_STATE, COMMAND, DELIVERY, LINK_STATE, PLACEMENT
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    COMMAND,
+    DELIVERY,
+    LINK_STATE,
+    NODE_SPEC,
+    PLACEMENT,
+)
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes
@@ -96,6 +103,10 @@ class Leader:
         ):
             self._desired, self._assignments = DesiredStates(self._state), {}
             self.queue(nodes.values())
+        for domain, subject, _ in applied.of(NODE_SPEC, PLACEMENT):
+            node = nodes.get(subject.partition("/")[2])
+            if node and self._state.authority.is_decided_by(self._me, domain):
+                node.reassigned_ms = self._fleet.world.now_ms
         subjects = (*applied.nodes(), *(key.subject for key in applied.of(DELIVERY)))
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
