@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from souverix.cli.connection import conflict_notices
 from souverix.client import AsyncClient, BadInput, ClientError
+from souverix.console.display import sentence
 from souverix.console.view import View
 from souverix.v1 import access_pb2, policy_pb2
 
@@ -64,7 +65,9 @@ class Outcome:
     def conflict_notices(self) -> list[str]:
         """A sentence for each open conflict that the writes close as a side effect."""
         return [
-            f"{each.capitalize()}." for write in self.writes for each in conflict_notices(*write)
+            f"{sentence(each.capitalize())}."
+            for write in self.writes
+            for each in conflict_notices(*write)
         ]
 
     @property
