@@ -218,5 +218,6 @@ def parse_into(document: Any, message: Message, where: str, *, merge: bool = Fal
         else:
             ParseDict(document, message)
     except PARSE_ERRORS as error:
-        problem = next(field_errors(document, message.DESCRIPTOR), str(error))
+        descriptor: Any = message.DESCRIPTOR
+        problem = next(field_errors(document, descriptor), str(error))
         raise BadInput(f"{where}: {problem}", "correct the input") from error

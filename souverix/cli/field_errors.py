@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.json_format import ParseDict, ParseError
@@ -46,8 +46,9 @@ def field_errors(document: Any, message: Descriptor, path: str = "") -> Iterator
 
 
 def _accepts(field: FieldDescriptor, value: Any) -> bool:
+    message = cast("Descriptor", field.containing_type)
     try:
-        ParseDict({field.name: value}, GetMessageClass(field.containing_type)())
+        ParseDict({field.name: value}, GetMessageClass(message)())
     except PARSE_ERRORS:
         return False
     return True
@@ -59,7 +60,7 @@ def _rejected_field(field: FieldDescriptor, value: Any, path: str) -> Iterator[s
         yield from _rejected_value(field, value, path)
     elif not isinstance(value, dict if is_map else list):
         yield f"{path} must be a {'mapping' if is_map else 'list'}"
-    elif is_map:
+    elif isinstance(value, dict) and field.message_type is not None:
         value_field = field.message_type.fields_by_name["value"]
         for key, each in value.items():
             if not _accepts(field, {key: each}):
