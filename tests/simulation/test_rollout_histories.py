@@ -188,6 +188,19 @@ def test_removing_the_strategy_does_not_unstage_a_concurrent_edit(story: Story) 
     assert story.running(component="db") == [0, 0, 1, CRASHES]
 
 
+def test_removing_the_strategy_does_not_unstage_a_concurrent_deletion(story: Story) -> None:
+    """A deleted policy takes its strategy from the edit that lost against the deletion."""
+    story.users.add_node(C, CANARY)
+    story.roll_out(SITE, {"sip.version": 2})
+    story.partition(C)
+    story.roll_out(SITE, {}, staged=False, at=C)
+    story.users.delete(SITE)
+    story.settle()
+    story.reconnect()
+    assert story.history(SITE).strategy == story.users.strategies[SITE.name]
+    assert story.running() == [1, 1, 1, 1]
+
+
 def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: Story) -> None:
     """An abort is always final."""
     story.users.strategies[TRIAL.name] = strategy(budget=3, on_failure="abort")

@@ -380,6 +380,9 @@ def _read(facts: Facts, owner: str, policy: str, domain: str) -> PolicyHistory:
     writes = facts.siblings(Key(owner, subject, POLICY_HISTORY))
     index = _merged_index(writes, spec if is_live else None)
     revisions = tuple(_revisions(facts, owner, policy, domain, index.revisions, index.losers))
+    if spec is not None and not is_live and revisions and revisions[0].is_staged:
+        # The last spec may be from an edit that lost against the deletion.
+        spec.strategy.CopyFrom(revisions[0].spec.strategy)
     return PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions)
 
 
