@@ -23,7 +23,7 @@ from controller.fleet.assignment.states import BROKEN, NO_VERDICT, UNAVAILABLE, 
 from controller.fleet.desired.change_rules import Level, check_levels, levels_above, without_windows
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import Stage
-from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.revisions.history import PolicyHistory, revision_of
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import Standing, Standings
@@ -327,7 +327,11 @@ class RolloutNodes:
             may_change = standing is None or standing.changes or in_progress(outline) is not None
             is_harmless = changes_nothing and not may_change
             return _policy_class(
-                rollout.history, standing, outline, is_open=bool(is_open[first]) or is_harmless
+                self._facts,
+                rollout.history,
+                standing,
+                outline,
+                is_open=bool(is_open[first]) or is_harmless,
             )
 
         self._classes = {
@@ -348,7 +352,12 @@ def standing_in(standings: bytes, policy: str) -> Standing | None:
 
 
 def _policy_class(
-    history: PolicyHistory, standing: Standing | None, outline: Assignment, *, is_open: bool
+    facts: Facts,
+    history: PolicyHistory,
+    standing: Standing | None,
+    outline: Assignment,
+    *,
+    is_open: bool,
 ) -> NodeClass:
     step, target = step_of(outline, history.name) or Step(), id_of(history.target)
     has_slot = step.state in UNAVAILABLE
@@ -358,9 +367,16 @@ def _policy_class(
     if standing is None or standing.holds_target:
         return _holding_class(standing, step, target)
     is_broken = step.state in BROKEN
-    revision = choose(history, standing.pinned, is_wave_open=is_open, needs_repair=is_broken)
-    pinned = history.find(standing.pinned)
-    is_rollback = pinned is not None and pinned.is_aborted and revision == id_of(history.stable)
+    pinned = revision_of(facts, history, standing.pinned) if standing.pinned else None
+    is_aborted = pinned is not None and pinned.is_aborted
+    revision = choose(
+        history,
+        standing.pinned,
+        is_pin_aborted=is_aborted,
+        is_wave_open=is_open,
+        needs_repair=is_broken,
+    )
+    is_rollback = is_aborted and revision == id_of(history.stable)
     is_busy = in_progress(outline) not in (None, step)
     is_held = is_busy or (standing.obstacle and (revision == target or not is_rollback))
     return NodeClass(

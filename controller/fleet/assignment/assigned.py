@@ -337,13 +337,22 @@ class AssignedNode:
             return set()
         failed = {name for name, source in self.failed_components().items() if source == policy}
         # Another component whose values all come from other sources would prove nothing as a canary.
-        sources = self._merge({policy: revision}).contributions
-        return failed | {
+        after = self._merge({policy: revision})
+        supplied = {
             field.component
-            for field, values in sources.items()
+            for field, values in after.contributions.items()
             if field.component
             and any(each.source == policy for each in (values[-1], *deciding(values).values()))
         }
+        # Neither would an update to a version that overrides the revision's own.
+        own = versions_in(new.spec)
+        overridden = {
+            field.component
+            for field, version in versions_in(after.desired).items()
+            if field in own
+            and version not in (own[field], self.report.state_of(field.component).version)
+        }
+        return failed | (supplied - overridden)
 
     # Standings.
 

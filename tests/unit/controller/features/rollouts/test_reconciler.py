@@ -16,9 +16,13 @@ from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.assignment.record import assignment_of
 from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
+from controller.fleet.revisions.edits import write_policy
+from controller.fleet.revisions.history import history_of
+from controller.fleet.rollout.controls import stopped_by_user
 from controller.fleet.rollout.runs import Run
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     advice_pb2,
@@ -404,6 +408,36 @@ async def test_an_automatic_abort_rolls_back_and_only_slot_holders_ignore_a_free
     shown = await rollout(controller)
     assert (shown.state, shown.complete, shown.waves[0].succeeded) == (ABORTED, False, 2)
     assert shown.target_revision == shown.stable_revision != shown.revision
+
+
+async def test_a_pruned_aborted_revision_rolls_back_during_a_pause(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start_stable(controller)
+    await edit(controller)
+    await until(lambda: updating(controller))
+
+    def abort_prune_and_pause(proposal: Proposal) -> None:
+        def stop(action: rollout_pb2.RolloutAction) -> str:
+            latest = history_of(proposal, ROOT, "r1").revisions[0]
+            request = rollout_pb2.ControlRolloutRequest(action=action)
+            draft = stopped_by_user(
+                proposal, latest.rollout, request, "user:test", proposal.wall_ms
+            )
+            assert draft is not None
+            proposal.write(*draft[0], draft[1], principal="user:test")
+            return latest.id
+
+        aborted = stop(rollout_pb2.ROLLOUT_ACTION_ABORT)
+        for version in ("3.0", "4.0"):
+            spec = policy_pb2.PolicySpec(components=app(version), strategy={})
+            write_policy(proposal, ROOT, "r1", spec, principal="user:test")
+        stop(rollout_pb2.ROLLOUT_ACTION_PAUSE)
+        assert history_of(proposal, ROOT, "r1").find(aborted) is None
+
+    with patch("controller.fleet.revisions.edits.MAX_REVISIONS", 1):
+        await submit(controller, abort_prune_and_pause)
+    await controller.clock.advance(seconds=10)
+    assert updating(controller, "1.0") == ["n1"]
 
 
 async def test_a_user_pauses_and_resumes(controller: Controller) -> None:

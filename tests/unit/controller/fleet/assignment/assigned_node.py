@@ -189,8 +189,13 @@ class Site:
     def step(self, policy: str = "base", *, has_free_slot: bool = True) -> Started:
         """Starts the node's next step as if its wave were open."""
         node, name = self.node, name_of(policy)
+        own = node.assignments.revision(name, node.pinned(name))
         revision = choose(
-            self.history(policy), node.pinned(name), is_wave_open=True, needs_repair=False
+            self.history(policy),
+            node.pinned(name),
+            is_pin_aborted=bool(own and own.is_aborted),
+            is_wave_open=True,
+            needs_repair=False,
         )
         started = start_step(
             node,

@@ -30,7 +30,14 @@ def test_the_three_rules() -> None:
     stable, second = site.standing().pinned, site.edit(V2)
 
     def chosen(pinned: str, is_wave_open: bool = False, needs_repair: bool = False) -> str:
-        return choose(site.history(), pinned, is_wave_open=is_wave_open, needs_repair=needs_repair)
+        own = site.history().find(pinned)
+        return choose(
+            site.history(),
+            pinned,
+            is_pin_aborted=bool(own and own.is_aborted),
+            is_wave_open=is_wave_open,
+            needs_repair=needs_repair,
+        )
 
     assert chosen(stable) == stable
     assert chosen(stable, is_wave_open=True) == chosen(stable, needs_repair=True) == second
@@ -135,6 +142,14 @@ def test_a_retry_does_not_use_an_undelivered_override_as_its_canary() -> None:
     site = running()
     site.override(sip=spec("1.5"))
     site.edit(V2)
+    site.control("RETRY")
+    assert site.step() is Started.PINNED
+
+
+def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration() -> None:
+    site = running({"sip": spec("1.0", port=1)})
+    site.override(sip=spec("1.5"))
+    site.edit({"sip": spec("2.0", port=1)})
     site.control("RETRY")
     assert site.step() is Started.PINNED
 
