@@ -65,8 +65,11 @@ def stopped_by_user(
     principal: str,
     now_ms: int,
 ) -> Draft | None:
-    """Pauses or aborts the rollout of a revision or job, as a request asks."""
-    return marks.stopped(
+    """Pauses or aborts the rollout of a revision or job, as a request asks.
+
+    The stop replaces the user's earlier one of the same kind. It has a new ID, so a concurrent resume does not lift it.
+    """
+    draft = marks.stopped(
         facts,
         rollout,
         rollout.owner,
@@ -76,6 +79,13 @@ def stopped_by_user(
         principal=principal,
         now_ms=now_ms,
     )
+    if draft is not None:
+        stops = draft[1].stops
+        *earlier, added = stops
+        for each in earlier:
+            if (each.principal, each.abort) == (principal, added.abort):
+                stops.remove(each)
+    return draft
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,13 @@ from controller.fleet.desired.change_rules import (
     freezes_above,
 )
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.edits import is_same_revision
+from controller.fleet.revisions.history import history_of
 from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.facts.change import FactChange
 from souverix.internal.v1 import facts_pb2
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
+from souverix.v1 import policy_pb2
 
 #: The role with which a person overrides the freezes of a domain.
 OVERRIDING_ROLE = Role.OPERATOR
@@ -55,6 +58,31 @@ def authorize_emergency(
         authorizer.require(OVERRIDING_ROLE, f"{_OVERRIDING} ({why})", caller, frozen)
     audit_override(context, caller, [domain], resource, reason)
     return EmergencyOverride(reason=reason, domain=topmost, principal=caller.principal)
+
+
+def check_strategy(change: FactChange[policy_pb2.PolicySpec]) -> None:
+    """Rejects a strategy edit that could extend an emergency override beyond the caller's roles. Raises `AccessDenied`.
+
+    The strategy applies immediately, and decides which nodes the overridden revision reaches.
+    """
+    domain, spec = change.key.domain, change.new
+    history = history_of(change.before, domain, change.key.subject.partition("/")[2])
+    if spec is None or spec.strategy == history.last_spec.strategy:
+        return
+    action = "changing the strategy under an emergency override"
+    latest, stable = history.latest, history.stable
+    if (
+        latest
+        and latest is not stable
+        and latest.marks.emergency
+        and is_same_revision(latest.spec, spec)
+    ):
+        change.require(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
+    # Even after a new revision, an abort would make the stable one the target again.
+    if stable and stable.marks.emergency:
+        freezes = freezes_above(change.after, domain, domain)
+        for _, reason in _active(freezes, change.after.wall_ms):
+            change.require(OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}")
 
 
 def check_move(change: FactChange[facts_pb2.Placement]) -> None:

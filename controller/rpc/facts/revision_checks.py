@@ -12,6 +12,7 @@ from controller.rpc.facts.change import FactChange
 from controller.rpc.facts.freeze_checks import authorize_emergency
 from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
 from federation.events.identifiers import Key
+from federation.events.invalid_values import MAX_SECONDS
 from souverix.v1 import domain_pb2, job_pb2, policy_pb2
 
 
@@ -54,9 +55,9 @@ def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
         for history in histories_in(facts, owner)
         for revision in history.revisions
     )
-    start_time = timestamp(
-        required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
-    )
+    start_ms = required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
+    # A descendant can record the last valid time, and a later one would be read as absent.
+    start_time = timestamp(min(start_ms, MAX_SECONDS * 1000))
     change.context.write(
         domain, subject, APPROVAL_REQUIREMENT, APPROVAL_REQUIREMENT.message(start_time=start_time)
     )

@@ -118,6 +118,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     POLICY: (
         supply_checks.check_versions,
         policy_checks.check_policy,
+        freeze_checks.check_strategy,
         purge_checks.check_policy,
         secret_checks.check_domains,
         secret_checks.check_recovery_mode,

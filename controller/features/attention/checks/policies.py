@@ -146,8 +146,13 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     if not versions or len(versions) != len(declared_in(spec)):
         return
     ancestors = path_to(facts, history.owner)[:-1]
-    inherited = (e.stable for d in ancestors for e in histories_in(facts, d, history.owner))
-    if not any(each and each.time_ms > current.time_ms for each in inherited):
+    stable_since_ms = {
+        each.name: max(each.stable.time_ms, each.stable.stable_ms or 0)
+        for domain in ancestors
+        for each in histories_in(facts, domain, history.owner)
+        if each.stable
+    }
+    if max(stable_since_ms.values(), default=0) <= current.time_ms:
         return
     others = policies_at(
         (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
@@ -155,8 +160,8 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     since_ms = 0
     for field, version in versions.items():
         declaring = [each for each in others if field in versions_in(each.spec)]
-        inherited_ms = max((e.time_ms for e in declaring if e.domain != history.owner), default=0)
-        # A policy that was written after the inherited ones holds its nodes back on purpose.
+        inherited_ms = max((stable_since_ms.get(e.name, 0) for e in declaring), default=0)
+        # A policy that was written after the inherited ones became stable holds its nodes back on purpose.
         if inherited_ms <= current.time_ms:
             return
         uncovered = _versions_for(declaring, spec.tags, field.component)

@@ -9,6 +9,8 @@ import pytest
 from controller.features.attention.checks.policies import Policies
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import Limits
+from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.marks import promoted
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
 
@@ -75,6 +77,16 @@ def test_a_zone_patch_is_obsolete_when_the_stable_version_catches_up(
     assert edit(tree, target_version="1.2", tags=["sip"], strategy={}) == []
     edit(tree, target_version="1.2", tags=["sip"])
     assert items(tree) == {"zone-patch-obsolete": f"souverixctl delete policy {ZONE}/fix"}
+
+
+def test_a_zone_patch_ahead_of_a_rollout_is_obsolete_after_it(tree: MemoryController) -> None:
+    edit(tree, target_version="1.2", strategy={})
+    assert edit(tree, ZONE, "fix", target_version="1.2") == []
+    rollout = history_of(tree.state, ROOT, "base").revisions[0].rollout
+    draft = promoted(tree.state, rollout, tree.now_ms + 1000)
+    assert draft is not None
+    tree.submit(lambda proposal: proposal.write(*draft[0], draft[1], principal="user:test"))
+    assert list(items(tree)) == ["zone-patch-obsolete"]
 
 
 def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,10 @@ import grpc
 import pytest
 
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
+from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import RolloutId, promoted
 from controller.sync.bundle.needed import needed_in, payloads_for_undo
-from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.aspects import NODE_ASSIGNMENT, ROLLOUT_MARKS
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app
@@ -27,6 +29,7 @@ from tests.unit.controller.features.rollouts.two_people import (
     offer,
     override,
     serving_people,
+    set_domain,
     start,
     write,
 )
@@ -95,6 +98,30 @@ async def test_the_history_shows_an_approver_that_an_undo_skips_waves(served: Co
         served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True
     )
     assert (await revisions(served))[0].cause == f"undo to {first.id}, skipping waves"
+
+
+async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Controller) -> None:
+    await start(served)
+    for by, reason in ((ADMIN, "other"), (ALICE, "first"), (ALICE, "second")):
+        await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
+        await served.clock.advance(seconds=1)
+    stops = history_of(served.replica.state, "zone", "r1").revisions[0].marks.stops
+    assert {each.reason for each in stops} == {"other", "second"}
+
+
+async def test_a_far_future_time_in_a_zone_does_not_overflow_an_approval_requirement(
+    served: Controller,
+) -> None:
+    await start(served, strategy=None)
+    first = (await get_policy(served)).latest_revision
+    await edit(served, strategy={})
+    rollout = RolloutId("zone", "r1", (await get_policy(served)).latest_revision)
+    marks = ROLLOUT_MARKS.message(stable_time=datetime.max.replace(tzinfo=UTC))
+    await write(served, rollout.key_in("zone"), marks)
+    await set_domain(served, "region", requires_approval=True)
+    await edit(served, components=app("3.0"), strategy=None)
+    policy = await get_policy(served)
+    assert (policy.awaits_approval, policy.stable_revision) == (True, first)
 
 
 async def test_an_emergency_override_without_effect_is_rejected(served: Controller) -> None:

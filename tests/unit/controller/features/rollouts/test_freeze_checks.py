@@ -14,6 +14,7 @@ from controller.features.rollouts.control import RolloutControl
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions.history import history_of
+from controller.fleet.revisions.marks import promoted
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
@@ -126,6 +127,30 @@ async def test_an_emergency_does_not_cover_a_wider_selector(served: Controller) 
     await edit(served, ALICE, tags=[])
     await until_shown(served, lambda each: each.waves and each.waves[0].deferred)
     assert not version_of(served, "n1")
+
+
+async def test_a_strategy_under_an_emergency_needs_the_same_role(served: Controller) -> None:
+    await start(served, ADMIN, strategy={"condition": "version = 0.1"})
+    await override(served, ADMIN, "CVE-2026-1")
+    code, info, _ = await refusal(edit(served, ALICE, strategy={}))
+    assert (code, info.metadata["domain"]) == (DENIED, "global")
+    await edit(served, ADMIN, strategy={"condition": "version = 0.2"})
+    await edit(served, ALICE, strategy={}, components=app("3.0"))
+
+
+async def test_a_strategy_under_a_stable_emergency_is_protected_only_in_a_freeze(
+    served: Controller,
+) -> None:
+    await start(served, ADMIN, strategy={"condition": "version = 0.1"})
+    await override(served, ADMIN, "CVE-2026-1")
+    state = served.replica.state
+    draft = promoted(state, history_of(state, "zone", "r1").revisions[0].rollout, 1)
+    assert draft is not None
+    await write(served, *draft)
+    await edit(served, ALICE, strategy={"condition": "version = 0.2"})
+    await freeze(served, "global")
+    await edit(served, ALICE, components=app("3.0"))
+    assert (await refusal(edit(served, ALICE, strategy={})))[0] is DENIED
 
 
 async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
