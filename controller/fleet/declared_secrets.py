@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from controller.fleet.facts import exists, resource_name
-from controller.fleet.revisions.history import histories_in
+from controller.fleet.revisions.history import PolicyHistory, histories_in
 from federation.events.aspects import JOB
 from federation.state.state import State
 from souverix.trust.documents import document_of
@@ -21,6 +21,24 @@ def secrets_of(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str]]:
     for component in sorted(spec.components):
         for names, text in secrets_in(document_of(getattr(spec.components[component], attribute))):
             yield f"{component}:{'.'.join(names)}", text
+
+
+def replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> dict[str, int]:
+    """Returns the fields of those `secrets` (see `secrets_of`) that a retained revision has replaced.
+
+    Each field maps to the time of the last revision with another value, in milliseconds.
+    """
+    if not secrets:
+        return {}
+    seen: set[tuple[str, str]] = set()
+    replaced_ms: dict[str, int] = {}
+    for revision in reversed(history.revisions):
+        if revision.is_approved and not revision.is_loser:
+            declared = set(secrets_of(revision.spec))
+            for field in dict(seen - declared).keys() & dict(declared).keys():
+                replaced_ms[field] = revision.time_ms
+            seen |= declared & secrets
+    return replaced_ms
 
 
 def secrets_in_domain(

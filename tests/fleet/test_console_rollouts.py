@@ -51,6 +51,25 @@ def test_a_revision_is_rolled_back(fleet: Fleet, action: str, is_degraded: bool)
     assert ("aborted" in console_page(fleet, "/nodes/n1").text) is is_degraded
 
 
+def test_a_stable_revision_cannot_be_aborted(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
+    fleet.advance(seconds=30)
+    fleet.root.ctl("rollout pause global/sip")
+
+    assert "/do/abort-rollout" not in console_page(fleet, PAGE).text
+    assert "already stable" in console_page(fleet, f"/do/abort-rollout?name={POLICY}").text
+
+
+def test_status_warns_of_a_misspelled_component(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --version spi=2 --config app:port=1 --soak-time 1s")
+    fleet.advance(seconds=30)
+
+    for text in (fleet.root.ctl("rollout status global/sip").err, console_page(fleet, PAGE).text):
+        assert re.findall(r"selected node reports the component (\w+)", text) == ["spi"]
+
+
 def test_a_job_is_controlled_separately_from_a_policy_of_the_same_name(fleet: Fleet) -> None:
     fleet.root.ctl("create node offline")
     fleet.root.ctl("create policy global/sip --config app:port=1 --wave 10% --yes")

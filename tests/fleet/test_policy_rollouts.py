@@ -83,7 +83,10 @@ def test_a_late_node_and_the_export_have_the_rotated_password(
         repository.commit({"password": "PASSWORD"})
         repository.replace("PASSWORD", f"!secret {password}")
         repository.ctl("create secrets -f", repository.file)
+        assert "replaced secret" not in repository.diff()
         repository.roll_out()
+    plan = repository.ctl("rollout undo global/sip --dry-run").out
+    assert "restores a replaced secret: app:password" in plan
 
     nodes.append(fleet.add_node("late"))
     fleet.advance(seconds=5)
@@ -165,6 +168,7 @@ def test_apply_does_not_restart_an_aborted_rollout(
     assert expiries(nodes) == [300, 600]
     repository.ctl("rollout pause global/sip")
     assert "is PAUSED" in repository.diff(ExitCode.STOPPED)
+    assert "(paused)" in repository.ctl("get policies").out
     repository.ctl("rollout abort global/sip")
     assert "ABORTED" in repository.ctl("rollout status global/sip --watch").out
     assert expiries(nodes) == [600, 600]
@@ -179,6 +183,42 @@ def test_apply_does_not_restart_an_aborted_rollout(
     repository.ctl("rollout retry global/sip")
     repository.await_completion()
     assert expiries(nodes) == [300, 300]
+
+
+def test_nodes_are_listed_as_out_of_date_after_an_abort(repository: Repository) -> None:
+    assert "out of date" not in repository.ctl("get nodes").out
+    repository.commit({"expires": 300})
+    repository.apply()
+    repository.ctl("rollout abort global/sip")
+    repository.ctl("rollout status global/sip --watch")
+    assert repository.ctl("get nodes").out.count("0 (out of date)") == 2
+
+
+def test_the_plan_of_a_rename_lists_only_different_values_as_overridden(
+    repository: Repository,
+) -> None:
+    repository.commit({"expires": 600, "port": 1}, priority=1)
+    repository.roll_out()
+    repository.commit({"expires": 600, "port": 2}, "registrar")
+    (overridden,) = (line for line in repository.diff().splitlines() if "overridden" in line)
+    assert "configuration.port on 2 nodes" in overridden
+
+
+def test_status_suggests_the_job_option_only_if_the_job_exists(fleet: Fleet) -> None:
+    status = "rollout status global/restart"
+    assert "--job" not in fleet.root.ctl(status, code=ExitCode.NOT_FOUND).err
+    fleet.root.ctl("create job global/restart --action restart --yes")
+    assert "add --job" in fleet.root.ctl(status, code=ExitCode.NOT_FOUND).err
+
+
+def test_component_order_rejects_a_typo_but_survives_an_undo(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    for verb, version in (("create", "app=1"), ("set", "db=1")):
+        command = f"{verb} policy global/sip --yes --version {version} --component-order"
+        assert "does not declare" in ctl(command, "bd", code=ExitCode.USAGE).err
+        ctl(command, version.partition("=")[0])
+    ctl("rollout undo global/sip --yes")
+    ctl("set policy global/sip --version app=2 --yes")
 
 
 def test_a_zone_applies_on_failure_without_its_master_of_record(fleet: Fleet) -> None:

@@ -24,10 +24,16 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_of
 from controller.fleet.audit.changes import changes_between, cut
 from controller.fleet.configuration_drift import spell_path
-from controller.fleet.desired.effective import EffectiveState, GovernedField, PolicyAt, policies_at
+from controller.fleet.desired.effective import (
+    Contribution,
+    EffectiveState,
+    GovernedField,
+    PolicyAt,
+    policies_at,
+)
 from controller.fleet.desired.release_review import ReleaseChange
 from controller.fleet.desired.sources import deciding
-from controller.fleet.documents import Keys
+from controller.fleet.documents import Keys, value_at
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
@@ -242,8 +248,12 @@ def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, K
     }
 
 
+def _value_of(contribution: Contribution, keys: Keys) -> object:
+    return value_at(contribution.value, keys) if keys else contribution.value
+
+
 def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
-    """Yields the values of a policy that another source overrides."""
+    """Yields the values of a policy that another source overrides with a different value."""
     for source, field in effective.held_back:
         if source == name:
             yield _Effect(str(field), overruled_by="supply")
@@ -254,7 +264,7 @@ def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
         winners = deciding(contributions)
         for keys in deciding([own]):
             winner = winners.get(keys) or next(iter(deciding(contributions, keys).values()), own)
-            if winner.source != name:
+            if winner.source != name and _value_of(winner, keys) != _value_of(own, keys):
                 path = f"{field}.{spell_path(keys)}" if keys else str(field)
                 is_own = winner.source.startswith("nodes/")
                 yield _Effect(cut(path), overruled_by="node" if is_own else winner.source)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from controller.features.rollouts.plan import listed
+from controller.fleet.declared_secrets import replaced_secrets, secrets_of
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import domain_views, is_same_revision
@@ -22,6 +24,8 @@ def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistor
     policy.awaits_approval = any(each.awaits_approval for each in domain_views(facts, history))
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
+    elif current:
+        policy.paused = current.is_paused
 
 
 def revision_message(
@@ -67,6 +71,16 @@ def removal_warnings(history: PolicyHistory) -> Iterator[str]:
     """Yields a warning if removing a policy's strategy would skip the rest of an unfinished or aborted rollout."""
     if (current := history.current) and not (current.is_stable or current.is_deletion):
         yield f"revision {current.id} has not passed its waves; without a strategy, no canary tests its values"
+
+
+def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
+    """Yields a warning if an edit, such as an undo or a revert, restores secrets that were replaced."""
+    added = set(secrets_of(spec)).difference(secrets_of(history.spec) if history.spec else ())
+    if restored := replaced_secrets(history, added):
+        yield (
+            f"the edit restores a replaced secret: {listed(sorted(restored))}; "
+            "set a new value if the earlier one must no longer be used"
+        )
 
 
 def _state_of(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -28,6 +28,7 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to
 from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.rollout.strategy import budget_of
+from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.domain import is_known
 from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import freshness_of
@@ -75,6 +76,8 @@ class RolloutReports(Part):
                 await asyncio.sleep(0)
         if not domains:
             return reply
+        if run.is_owner:
+            reply.warnings.extend(_missing_components(domains))
 
         tables = [each.remaining(index) for index, each in enumerate(domains)]
         states, waves, rows, domain_indexes, indexes = np.concatenate(tables, axis=1)
@@ -94,6 +97,18 @@ class RolloutReports(Part):
             for each in shown
         )
         return reply
+
+
+def _missing_components(domains: Sequence[_Domain]) -> Iterator[str]:
+    """Yields a warning for each version that all nodes ignore. They count as up to date, which would hide a typo."""
+    history = domains[0].rollout.history
+    if history is None or history.target is None:
+        return
+    reports = [each for domain in domains for each in domain.installed()]
+    installed = {each.component for report in reports for each in report}
+    for name, spec in sorted(history.target.spec.components.items()):
+        if reports and spec.target_version and not spec.updater and name not in installed:
+            yield f"no selected node reports the component {name}: correct the name, or declare an updater"
 
 
 class _Domain(NamedTuple):
@@ -134,6 +149,13 @@ class _Domain(NamedTuple):
             unreachable=self.is_unreachable,
             may_update=total(open_waves, *ACTIVE, "deferred"),
         )
+
+    def installed(self) -> list[tuple[Installed, ...]]:
+        """Returns the distinct sets of components that the selected nodes have reported."""
+        snapshot, rows = self.selection.snapshot, self.selection.rows
+        reporting = rows[snapshot.column("report_ms", rows) != NEVER]
+        codes = np.unique(snapshot.columns.column("installed", reporting)).tolist()
+        return [snapshot.columns.values["installed"].values[code] for code in codes]
 
     def remaining(self, domain_index: int) -> Rows:
         """Returns five arrays for the nodes that are not up to date: state, wave, row, `domain_index` and index."""

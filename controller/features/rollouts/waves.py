@@ -58,6 +58,8 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
     for index, wave in enumerate(waves):
         path = f"{field}[{index}]"
         check_text(wave.name, f"{path}.name")
+        if wave.name and any(earlier.name == wave.name for earlier in waves[:index]):
+            raise InvalidField(f"{path}.name", "is already the name of an earlier wave")
         check_filter(wave.node_filter, f"{path}.node_filter")
         if wave.HasField("percent") and not 1 <= wave.percent <= 100:
             raise InvalidField(f"{path}.percent", "must be between 1 and 100")

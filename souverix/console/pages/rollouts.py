@@ -151,6 +151,8 @@ def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
         return ""
     if not rollout.HasField("strategy"):
         return "the policy has no strategy"
+    if control == "abort" and not is_job(rollout) and rollout.revision == rollout.stable_revision:
+        return "the revision is already stable, so only an undo rolls nodes back"
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
     is_job_over = is_job(rollout) and state in ("aborted", "expired")
     is_effective = {

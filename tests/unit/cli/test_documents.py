@@ -121,6 +121,10 @@ def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
         ("tags: sip", "tags must be a list"),
         ("configurationMode: x", "configurationMode must be one of CONFIGURATION_MODE_"),
         ("strategy: {soak_time: 10m}", "strategy.soak_time must be a duration in seconds"),
+        (
+            "strategy: {soakTime: 10m}",
+            "strategy.soakTime must be a duration in seconds, such as 600s",
+        ),
         ("strategy: {maxUnavailable: 25%}", "strategy.maxUnavailable must be a non-negative"),
         ("strategy: {waves: [{percent: 5}, 30%]}", "strategy.waves[1] must be a mapping"),
     ],

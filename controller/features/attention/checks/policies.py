@@ -8,7 +8,7 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.declared_secrets import secrets_of
+from controller.fleet.declared_secrets import replaced_secrets, secrets_of
 from controller.fleet.desired.effective import (
     PolicyAt,
     declared_in,
@@ -109,19 +109,8 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     """Finds secrets in the target that a retained revision had replaced. An undo, a revert or an abort can do this."""
     if history.current is None or history.target is None:
         return
-    if not (delivered := set(secrets_of(history.target.spec))):
-        return
-    seen: set[tuple[str, str]] = set()
-    restored: set[str] = set()
-    since_ms = 0
-    for revision in reversed(history.revisions):
-        if revision.is_approved and not revision.is_loser:
-            secrets = set(secrets_of(revision.spec))
-            if replaced := dict(seen - secrets).keys() & dict(secrets).keys():
-                restored |= replaced
-                since_ms = revision.time_ms
-            seen |= secrets & delivered
-    if restored:
+    if restored := replaced_secrets(history, set(secrets_of(history.target.spec))):
+        since_ms = max(restored.values())
         message = (
             f"revision {history.target.id} delivers an earlier value of {some_of(sorted(restored), NAMED_SECRETS)}; "
             "set a new value if the earlier one must no longer be used"

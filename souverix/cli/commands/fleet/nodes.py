@@ -99,7 +99,9 @@ def trust_score(node: node_pb2.Node) -> str:
 
 
 def drift_score(node: node_pb2.Node) -> str:
-    """Returns the score of the drift, or "?" if it is unknown."""
+    """Returns the drift score, or "?" if it is unknown. Differences that wait for a rollout have no score."""
+    if node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING and not node.drift.score:
+        return "0 (out of date)"
     unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
     return "?" if unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
 

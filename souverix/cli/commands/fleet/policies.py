@@ -36,7 +36,9 @@ def ownership_warning(policy: policy_pb2.Policy) -> str:
 def _revision(policy: policy_pb2.Policy) -> str:
     if policy.degraded_reason:
         return f"{policy.latest_revision} (degraded)"
-    return policy.latest_revision + (" (awaiting approval)" if policy.awaits_approval else "")
+    states = {"paused": policy.paused, "awaiting approval": policy.awaits_approval}
+    notes = ", ".join(state for state, applies in states.items() if applies)
+    return policy.latest_revision + (f" ({notes})" if notes else "")
 
 
 POLICIES = Resource(

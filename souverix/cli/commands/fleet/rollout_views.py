@@ -104,7 +104,7 @@ def show_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, l
     omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
     if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number > 0]:
         output.note(f"{' and '.join(more)} not shown; raise --limit")
-    for note in cut_off_notes(report.domains):
+    for note in (*report.warnings, *cut_off_notes(report.domains)):
         output.warn(note)
 
 

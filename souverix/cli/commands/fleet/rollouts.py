@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import click
+import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
@@ -102,7 +103,14 @@ def status(session: Session, name: str, names_job: bool, watch: bool, limit: int
     souverixctl rollout status global/sip --watch
     """
     name, output = _rollout_name(name, names_job), session.output
-    _, rollout = ROLLOUTS.fetch(session, name)
+    try:
+        _, rollout = ROLLOUTS.fetch(session, name)
+    except Refused as refused:
+        if refused.code is grpc.StatusCode.NOT_FOUND and not names_job:
+            with suppress(Refused):
+                ROLLOUTS.fetch(session, _rollout_name(name, names_job=True))
+                refused.next_step = f"{options.short_name(name)} is a job: add --job"
+        raise
     if output.is_table:
         show_rollout(session, rollout)
     if watch and not is_at_rest(rollout):

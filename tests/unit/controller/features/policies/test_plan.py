@@ -13,7 +13,7 @@ from controller.features.policies import effects
 from federation.events.aspects import ACTUAL_STATE
 from souverix.cli.commands.fleet.policy_plan import plan_lines
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import APP, app, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
@@ -199,3 +199,16 @@ async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Con
     assert obstacle.endswith("the nodes have app")
     await add(controller, "n2")
     assert not (await preview(controller, modem)).obstacles
+
+
+async def test_status_warns_of_a_component_only_if_no_node_has_it(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    spec = {"components": {"modem": {"target_version": "1.1"}}, "strategy": {}}
+    await controller.stub.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="modem", spec=spec)
+    )
+    request = rollout_pb2.ExplainRolloutRequest(name=f"domains/{ROOT}/policies/modem")
+    (warning,) = (await controller.stub.ExplainRollout(request)).warnings
+    assert "component modem" in warning
+    await add(controller, "n2")
+    assert not (await controller.stub.ExplainRollout(request)).warnings

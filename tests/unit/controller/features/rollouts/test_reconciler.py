@@ -559,6 +559,8 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
         ({"waves": [{"percent": 0}]}, "waves[0].percent"),
         ({"waves": [{"percent": 25}, {"percent": 25}]}, "waves[1]"),
         ({"waves": [{"name": "canary"}, {"node_filter": "tags:lab"}]}, "waves[1]"),
+        ({"waves": [{"name": "a", "percent": 5}, {"name": "a"}]}, "waves[1].name"),
+        ({"component_order": ["typo"]}, "component_order"),
         ({"max_unavailable": 0}, "max_unavailable"),
         ({"waves": [{"node_filter": "colour = red"}]}, "waves[0].node_filter"),
         ({"condition": "battery >"}, "condition"),
