@@ -70,7 +70,7 @@ class Checks:
             self.jobs[each] == job and succeeded for each, succeeded in node.commands.items()
         )
 
-    def trace(self, controller: str, node: Node, record: Assignment) -> None:
+    def _trace(self, controller: str, node: Node, record: Assignment) -> None:
         """Prints a node's new assignment in a verbose simulation."""
         if self._world.verbose:
             steps = [f"{each.id} {StepState(each.state).name}" for each in record.steps]
@@ -94,7 +94,7 @@ class Checks:
             node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
             if new.record == old.record:
                 continue
-            self.trace(proposal.state.controller, node, new.record)
+            self._trace(proposal.state.controller, node, new.record)
             # The engine may also pin hidden revisions of other policies. A step that leaves a policy stores no pin.
             pinned = {**new.record.pins, run.name: start.kind.revision}
             for policy in rollouts.edits:
@@ -213,6 +213,19 @@ class Checks:
         ):
             has_soaked = any(each in nodes[canary].soaked for canary, each in edit.steps)
             require(has_soaked, "I20", f"{described}, but no canary has soaked")
+
+    def followed(self, proposal: Proposal, domain: str, node: Node, record: Assignment) -> None:
+        """Credits a node with a step whose spec it really runs. An earlier step's delivery may have brought it."""
+        self._trace(proposal.state.controller, node, record)
+        rollouts = self._rollouts
+        for step in record.steps:
+            if step.has_succeeded and step.components and step.id not in node.soaked:
+                pins = rollouts.pins(Assignments(proposal, domain).of(node.subject))
+                assigned = rollouts.declaration(proposal, domain, node).merge(rollouts.specs(pins))
+                if all(
+                    node.components[e.name].runs(assigned.get(e.name, {})) for e in step.components
+                ):
+                    node.soaked.add(step.id)
 
     def node_created(self, proposal: Proposal, domain: str, node: Node) -> None:
         """I34: a new node is assigned exactly the stable revisions that its controller knows."""

@@ -225,7 +225,7 @@ class Leader:
                     self._principal,
                     unconfirmed=self._engine.roles.stands_in(domain),
                 )
-                self._rollouts.checks.trace(self._me, node, followed.record)
+                self._rollouts.checks.followed(proposal, domain, node, followed.record)
 
     def _follow(self, assignments: Assignments, node: Node) -> Followed:
         is_heard = node.is_online or node.domain != self._replica.controller.domain

@@ -51,6 +51,10 @@ class Component:
         kept = {VERSION: self.values[VERSION]} if part.HasField("document") else self.values
         return kept | values_of(part.target_version, part.document)
 
+    def runs(self, values: Values) -> bool:
+        """Returns whether the component is healthy and has some values, which may leave out the version."""
+        return not self.is_down and self.values == {VERSION: self.values[VERSION]} | values
+
     def has_failed(self, values: Values, step: str = "") -> bool:
         """Returns whether a target has failed in a step, by default in any."""
         return any(values == failed and step in ("", at) for failed, at in self.failures)
