@@ -11,6 +11,7 @@ import pytest
 from controller.features.rollouts.counts import NODE_STATES, total
 from controller.features.rollouts.rollout import record_of
 from controller.fleet.revisions.history import PolicyHistory, history_of
+from controller.fleet.rollout.jobs import MAX_TTL_MS
 from controller.fleet.rollout.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
@@ -30,7 +31,7 @@ from tests.simulation.rollouts.model import (
     Policy,
 )
 from tests.simulation.rollouts.nodes import Node
-from tests.simulation.rollouts.users import Changes, strategy
+from tests.simulation.rollouts.users import CANARY_WAVE, Changes, strategy
 from tests.simulation.world import World
 
 #: The first two zones are their own master-of-record. The root is that of the third.
@@ -351,6 +352,22 @@ def test_an_updating_node_waits_for_the_wave_of_a_revision_that_changes_no_other
         story.users.edit(SIP, {"sip.version": 1})
         story.advance(8)
     AtRest(story).check()
+
+
+def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: Story) -> None:
+    """The expiry promotes the job, so a retry starts it with all waves open."""
+    for node in story.nodes.values():
+        node.set_online(False)
+    story.settle()
+    story.users.create_job(ROOT, strategy(CANARY_WAVE, budget=3))
+    story.settle()
+    for skew_ms in (MAX_TTL_MS, 0):
+        story.fleet.root.skew_ms = skew_ms
+        story.advance(4)
+    story.b.set_online(True)
+    story.users.retry_job(job := story.users.jobs[0])
+    assert AtRest(story).statuses[job].state == rollout_pb2.ROLLOUT_STATE_EXPIRED
+    assert not story.b.commands
 
 
 def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:

@@ -166,7 +166,7 @@ class ContentAhead:
             (outlook.nodes.rollout if outlook else rollout_of(state, run)) if is_waiting else None
         )
         job = rollout.job if rollout else None
-        if rollout is None or (job and (rollout.is_aborted or wall_clock_ms() >= job.expire_ms)):
+        if rollout is None or (job and (rollout.is_aborted or job.has_expired(wall_clock_ms()))):
             del self._outlooks[run]
             return None
         outlook = self._outlooks[run] = outlook or _Outlook(RolloutNodes(state, rollout))

@@ -128,7 +128,7 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
         raise WrongState(
             f"{job.name} was aborted, which is final; create another job", subject=job.name
         )
-    if job.expire_ms <= facts.wall_ms:
+    if job.has_expired(facts.wall_ms):
         raise WrongState(f"{job.name} has expired; create another job", subject=job.name)
     if request.action in _STOPS:
         draft = stopped_by_user(facts, job.rollout, request, principal, facts.wall_ms)

@@ -173,7 +173,7 @@ class Engine:
         before = record_of(state, run, run.domain)
         stands_in = self.roles.stands_in(run.domain)
         holder = before.holder if stands_in else holder_of(before, state, run.domain, origin)
-        if rollout.job and now_ms >= rollout.job.expire_ms:
+        if rollout.job and rollout.job.has_expired(now_ms):
             return _expire(rollout, before, holder) if run.is_owner and not stands_in else None
         nodes = active.nodes if active else None
         if (

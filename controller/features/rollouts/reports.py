@@ -161,7 +161,7 @@ class _Domain(NamedTuple):
         """Returns five arrays for the nodes that are not up to date: state, wave, row, `domain_index` and index."""
         selection, job = self.selection, self.rollout.job
         is_shown = ~selection.in_state(*_UP_TO_DATE)
-        if job and selection.snapshot.now_ms >= job.expire_ms:
+        if job and job.has_expired(selection.snapshot.now_ms):
             # Nodes forget the steps of expired jobs, so a missing step proves nothing.
             is_shown &= ~selection.flag("is_behind")
         is_unknown = selection.in_state(*ACTIVE) & self.is_unreachable

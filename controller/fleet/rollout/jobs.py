@@ -49,6 +49,13 @@ class Job(NamedTuple):
         """An ID that changes with each retry."""
         return f"{self.rollout.revision}-{self.marks.retries}"
 
+    def has_expired(self, now_ms: int) -> bool:
+        """Returns whether the deadline has passed, by this clock or by the owner's.
+
+        The owner promotes a job at its deadline. A controller with a slower clock must not take that for open waves.
+        """
+        return max(now_ms, self.marks.stable_ms or 0) >= self.expire_ms
+
 
 def job_of(facts: Facts, name: str, domain: str = "") -> Job | None:
     """Returns the job with a resource name, or None. Its marks are those seen from `domain`, by default its own."""

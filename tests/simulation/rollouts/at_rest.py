@@ -33,6 +33,10 @@ class AtRest:
         names = (*(policy.name for policy in self.export), *rollouts.users.jobs)
         #: What `rollout status` would show, by the name of the policy or job.
         self.statuses = {name: status for name in names if (status := rollout_message(state, name))}
+        # A job expires only if a clock is wrong, and then keeps its last counts.
+        self._unexpired = [
+            e for e in self.statuses.values() if e.state != rollout_pb2.ROLLOUT_STATE_EXPIRED
+        ]
         self.twins: list[Twin] = []
         analyzer = DriftAnalyzer(state, rollouts.fleet.root.wall_ms())
         for node in rollouts.nodes.values():
@@ -53,18 +57,18 @@ class AtRest:
         for twin, component, wanted in self._out_of_date():
             self._check_reason(twin, component, wanted)
         rollouts = self._rollouts
-        for status in self.statuses.values():
+        for status in self._unexpired:
             if status.waves:
                 Counted(rollouts, status, self.twins).check()
-        rollouts.budgets.check_at_rest(self.statuses.values())
+        rollouts.budgets.check_at_rest(self._unexpired)
         rollouts.last_rest_ms, rollouts.has_recent_faults = rollouts.fleet.world.now_ms, False
 
     def unfinished(self) -> list[rollout_pb2.Rollout]:
-        """Returns the rollouts that are not complete, except those of aborted jobs, which are final."""
+        """Returns the rollouts that are not complete, except those of aborted or expired jobs, which are final."""
         jobs, aborted = self._rollouts.users.jobs, rollout_pb2.ROLLOUT_STATE_ABORTED
         return [
             e
-            for e in self.statuses.values()
+            for e in self._unexpired
             if not (e.complete or (e.name in jobs and e.state == aborted))
         ]
 
