@@ -117,6 +117,9 @@ class Intrigue:
             }
             sealed = seal_of(state, child.name, domain, positions, "taken over")
             grant = new_key(state, child.name, domain, signer.public_key, sealed.incarnation + 1)
+            if child.signers[-1] is not signer:
+                # Another request overtook this one, whose key is now the newest.
+                child.signers.append(signer)
             subject = f"controllers/{child.name}"
             for aspect, body in (("stream_sealed", sealed), ("key_grant", grant)):
                 proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:operator")
