@@ -68,9 +68,6 @@ class ResourceMethods(Part, Generic[M]):
     def check(self, spec: Any) -> None:
         """Checks a spec. Raises `InvalidWrite`."""
 
-    def check_change(self, old: Any, new: Any) -> None:
-        """Checks a spec against the previous one, which is empty for a new resource. Raises `InvalidWrite`."""
-
     def keep(self, request: Any, old: Any, new: Any) -> None:
         """Puts back into a changed spec what an update must not remove unasked."""
 
@@ -106,7 +103,6 @@ class ResourceMethods(Part, Generic[M]):
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required: it is the whole value")
         self._validate(request.spec)
-        self.check_change(type(request.spec)(), request.spec)
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
@@ -129,7 +125,6 @@ class ResourceMethods(Part, Generic[M]):
             new = apply_update_mask(mask, old, changed.spec)
             self.keep(request, old, new)
             self._validate(new)
-            self.check_change(old, new)
             return new
 
         return await self.replace(request, caller, changed, apply)

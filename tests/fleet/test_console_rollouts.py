@@ -93,6 +93,18 @@ def test_the_policy_form_shows_the_plan_and_the_current_waves(fleet: Fleet) -> N
     assert "node to update" in console_page(fleet, creation).text
 
 
+def test_the_job_form_shows_the_plan(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    form = "/do/create-job?domain=global&id=j&action=restart&needs-approval=yes"
+
+    text = console_page(fleet, form).text
+    assert "node to run the job" in text
+    assert "job requires another user" in text
+
+    console_page(fleet, form, {})
+    assert "global/j" in fleet.root.ctl("get jobs").out
+
+
 def test_a_deleted_policy_keeps_its_revisions(fleet: Fleet) -> None:
     fleet.root.ctl("create policy global/sip --version sip=2.0 --wave 10% --yes")
     fleet.root.ctl("delete policy global/sip --yes")

@@ -143,7 +143,9 @@ def test_an_edit_during_a_rollout_starts_with_the_canary(
         repository.apply()
         fleet.advance(seconds=SOAK_TIME_S - 2)
         assert expiries(nodes) == [expires, 600]
-        assert repository.ctl("rollout status global/sip -o json").json["advice"] == "ADVICE_WAIT"
+        status = repository.ctl("rollout status global/sip -o json").json
+        assert status["advice"] == "ADVICE_WAIT"
+        assert status["reasons"] == ["canary: waiting for the first node to update and soak"]
         assert "is RUNNING" in repository.diff(ExitCode.OK)
     repository.await_completion()
     assert expiries(nodes) == [200, 200]
@@ -211,14 +213,66 @@ def test_status_suggests_the_job_option_only_if_the_job_exists(fleet: Fleet) -> 
     assert "add --job" in fleet.root.ctl(status, code=ExitCode.NOT_FOUND).err
 
 
-def test_component_order_rejects_a_typo_but_survives_an_undo(fleet: Fleet) -> None:
-    ctl = fleet.root.ctl
-    for verb, version in (("create", "app=1"), ("set", "db=1")):
-        command = f"{verb} policy global/sip --yes --version {version} --component-order"
-        assert "does not declare" in ctl(command, "bd", code=ExitCode.USAGE).err
-        ctl(command, version.partition("=")[0])
+def test_an_export_with_an_undeclared_component_in_its_order_applies(fleet: Fleet) -> None:
+    ctl, export = fleet.root.ctl, fleet.directory / "export"
+    ctl("create policy global/sip --version app=1 --yes")
+    edited = ctl("set policy global/sip --version db=1 --component-order db --yes")
+    assert "componentOrder" not in edited.err
     ctl("rollout undo global/sip --yes")
-    ctl("set policy global/sip --version app=2 --yes")
+    ctl("export", export)
+    ctl("delete policy global/sip --yes")
+    assert "warning: componentOrder names db," in ctl("apply --yes -f", export).out
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_prune_waits_for_a_policy_that_is_dropping_the_component(
+    fleet: Fleet, is_deleted: bool
+) -> None:
+    repository, ctl = Repository(fleet), fleet.root.ctl
+    ctl("create policy global/old --config db:port=1")
+    ctl("set policy global/old --config app:expires=1")
+    repository.commit({"expires": 600}, strategy=None)
+    repository.apply()
+    ctl("set policy global/old --soak-time 1s")
+    zone = fleet.add_controller("zone")
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    first = ctl("rollout history global/old -o json").json["revisions"][-1]["id"]
+    ctl("delete policy" if is_deleted else f"rollout undo --to-revision {first}", "global/old")
+
+    repository.commit({}, "unrelated", components=None, strategy=None)
+    applied = repository.apply()
+    assert "waiting to prune until global/old is complete" in applied.err
+    assert "plan: unknown" not in applied.out
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "1 change made" in repository.apply().err
+
+
+def test_a_prune_waits_for_a_pending_edit_that_drops_the_component(fleet: Fleet) -> None:
+    repository = Repository(fleet)
+    repository.commit({"expires": 600}, strategy=None)
+    repository.apply()
+    repository.ctl("create policy global/old --config app:expires=1")
+    repository.ctl("label policy global/old souverix/owner=voice")
+    repository.commit({}, "old", components=None)
+    assert "waiting to prune until global/old is complete" in repository.diff()
+
+
+def test_a_patch_of_a_disconnected_zone_is_obsolete_if_upstream_was_ahead(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("create policy global/sip --version sip=1.0")
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    root.ctl("set policy global/sip --version sip=1.2 --yes")
+    fleet.advance(seconds=5)
+    zone.ctl("create policy zone/fix --version sip=1.1 --yes")
+    assert "ZONE_PATCH_OBSOLETE" not in zone.ctl("get attention -o json").out
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "ZONE_PATCH_OBSOLETE" in zone.ctl("get attention -o json").out
 
 
 def test_a_zone_applies_on_failure_without_its_master_of_record(fleet: Fleet) -> None:

@@ -15,6 +15,7 @@ from controller.features.policies.effects import Access, Edits, Effects
 from controller.features.policies.preview import preview
 from controller.features.policies.revisions import (
     add_revisions,
+    order_warnings,
     removal_warnings,
     revision_message,
     revision_obstacles,
@@ -25,7 +26,6 @@ from controller.features.policies.vulnerabilities import compared, limits_below,
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.waves import check_strategy
 from controller.fleet.assignment.record import owner_of
-from controller.fleet.audit.changes import cut
 from controller.fleet.desired.effective import PolicyAt, policies_of, policies_of_node
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
@@ -57,17 +57,6 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Validates a policy. Raises `InvalidWrite`, which names the field."""
         check_policy_spec(spec)
         check_strategy(spec.strategy, "spec.strategy")
-
-    def check_change(self, old: policy_pb2.PolicySpec, new: policy_pb2.PolicySpec) -> None:
-        """Raises `InvalidField` if an edit adds an unknown name to the component order.
-
-        Existing names stay valid, because an undo can remove a component but keeps the strategy.
-        """
-        known = {*new.components, *old.components, *old.strategy.component_order}
-        for name in new.strategy.component_order:
-            if name not in known:
-                problem = f"names {cut(name)}, a component that the policy does not declare"
-                raise InvalidField("spec.strategy.component_order", problem)
 
     def complete(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
         """Adds the policy's revision status."""
@@ -144,7 +133,6 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         await nodes.caught_up()
         freshness, subtree = freshness_of(self._replica), state.authority.subtree_of(domain)
         history = history_of(state, domain, subject.partition("/")[2])
-        self.check_change(history.last_spec, request.spec)
         stored = history.spec or policy_pb2.PolicySpec()
         written = (
             PolicyAt(domain, history.policy, request.spec) if request.HasField("spec") else None
@@ -156,6 +144,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         )
         await effects.examine(nodes.columns, is_thorough=request.thorough)
         reply = effects.response()
+        reply.warnings.extend(order_warnings(request.spec))
         reply.warnings.extend(secret_warnings(history, request.spec))
 
         spec = written.spec if written else stored  # A deletion rolls out under the last strategy.

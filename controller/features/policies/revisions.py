@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.rollouts.plan import listed
+from controller.fleet.audit.changes import cut
 from controller.fleet.declared_secrets import replaced_secrets, secrets_of
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.approvals import approval_domains
@@ -71,6 +72,14 @@ def removal_warnings(history: PolicyHistory) -> Iterator[str]:
     """Yields a warning if removing a policy's strategy would skip the rest of an unfinished or aborted rollout."""
     if (current := history.current) and not (current.is_stable or current.is_deletion):
         yield f"revision {current.id} has not passed its waves; without a strategy, no canary tests its values"
+
+
+def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
+    """Yields a warning for undeclared names in the component order. They are valid, because an undo can leave them."""
+    if names := [
+        cut(each) for each in spec.strategy.component_order if each not in spec.components
+    ]:
+        yield f"componentOrder names {listed(names)}, which the policy does not declare"
 
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:

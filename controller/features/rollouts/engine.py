@@ -36,6 +36,7 @@ from controller.features.rollouts.run import (
 from controller.features.rollouts.starting import start_job_steps, start_policy_steps
 from controller.features.rollouts.states import Situation, state_in
 from controller.features.rollouts.waves import Rows, is_reachable
+from controller.fleet.assignment.record import Step, assignment_of, step_of
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
 from controller.fleet.rollout.runs import Run, run_of, runs_in
@@ -189,6 +190,8 @@ class Engine:
         )
         if not rollout.is_stable:
             own = own._replace(expects_nodes=nodes.expects_nodes(selection))
+        if own.failed and not (rollout.job or rollout.is_aborted):
+            own = own._replace(sample_failure=_describe_failure(state, run, own.failed[0]))
         if not (can_deliver := self.roles.can_deliver(run.domain)):
             own = own._replace(demand=0)
 
@@ -356,6 +359,11 @@ def _is_about_releases(key: Key) -> bool:
     return (
         key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
     )
+
+
+def _describe_failure(state: State, run: Run, node: str) -> str:
+    step = step_of(assignment_of(state, run.domain, f"nodes/{node}"), run.name) or Step()
+    return ": ".join(filter(None, (f"{node} failed", step.reason)))
 
 
 def _expire(rollout: Rollout, before: RolloutRun, holder: str) -> Decision:

@@ -39,6 +39,8 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             raise InvalidField("spec.action", "is required")
         check_action(spec.action)
         check_filter(spec.node_filter, "spec.node_filter")
+        if spec.strategy.component_order:
+            raise InvalidField("spec.strategy.component_order", "applies only to policies")
         check_strategy(spec.strategy, "spec.strategy")
         check_text(spec.override_constraints, "spec.override_constraints")
         if spec.HasField("ttl") and not 0 < spec.ttl.ToMilliseconds() <= MAX_TTL_MS:

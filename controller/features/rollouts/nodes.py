@@ -94,6 +94,8 @@ class OwnNodes(NamedTuple):
     failed: Sequence[str] = ()
     #: See `RolloutRun.expects_nodes`.
     expects_nodes: bool = False
+    #: See `RolloutRun.sample_failure`.
+    sample_failure: str = ""
 
     @property
     def failures_checksum(self) -> int:

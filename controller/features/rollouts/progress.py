@@ -64,7 +64,7 @@ def _advance_without_evidence(run: RolloutRun, rollout: Rollout) -> bool:
         if candidate.is_unreachable:
             run.reason = f"the canary {candidate.node} is in a disconnected domain"
         elif waves:
-            run.reason = f"{name_of(waves[0], 0)}: no node has been updated yet"
+            run.reason = f"{name_of(waves[0], 0)}: waiting for the first node to update and soak"
         return False
     if not (run.has_changes or run.silent_domains or total(run.waves, *FAILED)):
         run.changes_nothing = True

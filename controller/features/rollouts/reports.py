@@ -16,6 +16,7 @@ from controller.features.rollouts.api import required_status
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES, total
 from controller.features.rollouts.nodes import NodeClass, RolloutNodes, Selection, standing_in
 from controller.features.rollouts.rollout import Rollout, record_of, restrictions_of, rollout_of
+from controller.features.rollouts.run import MAX_NAMED
 from controller.features.rollouts.status import run_named
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
@@ -78,6 +79,8 @@ class RolloutReports(Part):
             return reply
         if run.is_owner:
             reply.warnings.extend(_missing_components(domains))
+        failures = [failure for each in domains if (failure := each.failure_before_abort())]
+        reply.warnings.extend(failures[:MAX_NAMED])
 
         tables = [each.remaining(index) for index, each in enumerate(domains)]
         states, waves, rows, domain_indexes, indexes = np.concatenate(tables, axis=1)
@@ -149,6 +152,13 @@ class _Domain(NamedTuple):
             unreachable=self.is_unreachable,
             may_update=total(open_waves, *ACTIVE, "deferred"),
         )
+
+    def failure_before_abort(self) -> str:
+        """Returns why one of the domain's nodes failed on the aborted revision, or an empty string."""
+        rollout = self.rollout
+        record = record_of(self.state, rollout.run, rollout.run.domain)
+        is_relevant = rollout.is_aborted and record.revision == rollout.revision
+        return record.sample_failure if is_relevant else ""
 
     def installed(self) -> list[tuple[Installed, ...]]:
         """Returns the distinct sets of components that the selected nodes have reported."""

@@ -153,6 +153,7 @@ def next_run(
     """Returns a domain's next record and what follows from it. `holder` is the result of `holder_of`."""
     run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
     _count(run, rollout, around, own)
+    run.sample_failure = _sample_failure(before, run, own)
     stop = _stop_for_failures(before, run, rollout, own)
     if before.holder != holder and before.state in UPDATING and rollout.is_staged:
         stop = stop or Stop(holder, _HOLDER_REPLACED)
@@ -205,6 +206,15 @@ def _count(run: RolloutRun, rollout: Rollout, around: Surroundings, own: OwnNode
         run.candidate.CopyFrom(
             min(offered, key=lambda each: (each.is_unreachable, each.wave, each.node))
         )
+
+
+def _sample_failure(before: RolloutRun, run: RolloutRun, own: OwnNodes) -> str:
+    """Returns the failure to record. It changes only along with other fields, so it causes no extra write."""
+    if before.revision != run.revision:
+        return own.sample_failure
+    if own.sample_failure and before.failures_checksum != run.failures_checksum:
+        return own.sample_failure
+    return before.sample_failure
 
 
 def _stop_for_failures(

@@ -62,7 +62,9 @@ def advise(
         return advice_pb2.ADVICE_UNSAFE, [unsafe, *unknown]
     if status.state in (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED):
         state = f"the rollout is {enum_field_name(status, 'state').lower()}"
-        return advice_pb2.ADVICE_WAIT, [": ".join(filter(None, (state, status.reason))), *unknown]
+        is_aborted = status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
+        advice = advice_pb2.ADVICE_UNSAFE if is_aborted else advice_pb2.ADVICE_WAIT
+        return advice, [": ".join(filter(None, (state, status.reason))), *unknown]
     if status.reason and not status.complete:
         return advice_pb2.ADVICE_WAIT, [status.reason, *unknown]
     if unknown:

@@ -13,6 +13,7 @@ from controller.fleet.revisions.history import (
     PolicyHistory,
     Revision,
     generation_of,
+    histories_in,
     history_of,
     spec_digest,
     with_snapshot,
@@ -101,6 +102,7 @@ def draft_revision(
             needs_approval=snapshot.strategy.needs_approval or _passes_on_approval(latest),
         )
         rollout = RolloutId(history.owner, history.policy, _new_id(facts, history, record))
+        record.inherited_revisions.extend(_inherited_revisions(facts, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         ids.insert(0, rollout.revision)
     authors = [] if _is_reviewed(views) else list(history.index.authors)
@@ -154,6 +156,21 @@ def _snapshot(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
     if source.HasField("strategy"):
         snapshot.strategy.CopyFrom(source.strategy)
     return snapshot
+
+
+def _inherited_revisions(facts: Facts, owner: str, spec: PolicySpec) -> list[str]:
+    """See `RevisionRecord.inherited_revisions`."""
+    versioned = _versioned_components(spec)
+    return [
+        each.stable.id
+        for ancestor in path_to(facts, owner)[:-1]
+        for each in histories_in(facts, ancestor, owner)
+        if each.stable and versioned & _versioned_components(each.stable.spec)
+    ]
+
+
+def _versioned_components(spec: PolicySpec) -> set[str]:
+    return {name for name, component in spec.components.items() if component.target_version}
 
 
 def _passes_on_approval(previous: Revision | None) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from souverix.cli.commands.declarations import Declaration
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet_changes import Change, list_declared
+from souverix.cli.commands.fleet_changes import Change
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
@@ -30,7 +30,12 @@ def preview_of(
         each.name: each.after for each in earlier if each.kind is POLICIES and not each.obstacle
     }
     for name in sorted(set(blockers) - {each.name for each in earlier}):
-        _, preceding[name] = POLICIES.fetch(session, name)
+        try:
+            _, preceding[name] = POLICIES.fetch(session, name)
+        except Refused as error:
+            if error.code is not StatusCode.NOT_FOUND:
+                raise
+            preceding[name] = None
     request = policy_pb2.PreviewPolicyRequest(
         name=change.name, spec=change.after and change.after.spec, thorough=thorough
     )
@@ -57,24 +62,24 @@ def blockers_of(session: Session, change: Change, pending: Collection[Change]) -
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _components_in_use(session, change.before)
-    edits = {
-        each.name: each.after
-        for each in pending
-        if each.name.startswith(f"domains/{domain}/policies/")
-    }
+    prefix = f"domains/{domain}/policies/"
+    edits = [each for each in pending if each.name.startswith(prefix)]
     if not components:  # Its constraints must not disappear because the replacement was rejected.
-        return sorted(name for name, policy in edits.items() if policy is not None)
-    stored = {each.name: each for each in list_declared(session, POLICIES, domain=domain)}
-    others = (
-        (
-            name,
-            set(policy.spec.components),
-            name not in edits and _rollout_of(session, name).complete,
-        )
-        for name, policy in (stored | edits).items()
-        if policy is not None
-    )
-    return prune_blockers(components, others)
+        return sorted(each.name for each in edits if each.after is not None)
+    # This includes deleted policies, whose values stay on nodes until the deletion is complete.
+    request = rollout_pb2.ListRolloutsRequest(domain=domain)
+    unfinished: dict[str, set[str]] = {
+        each.name: _components_in_history(session, each.name)
+        for each in session.connection.fetch_all(request).rollouts
+        if each.name.startswith(prefix) and not each.complete
+    }
+    for edit in edits:
+        if edit.after is None:
+            unfinished.pop(edit.name, None)
+        else:
+            before = edit.before.spec.components if edit.before else ()
+            unfinished.setdefault(edit.name, set()).update(before, edit.after.spec.components)
+    return prune_blockers(components, ((name, held, False) for name, held in unfinished.items()))
 
 
 def unfinished_rollouts(
@@ -100,6 +105,13 @@ def _components_in_use(session: Session, policy: policy_pb2.Policy) -> set[str]:
             if revision.id == policy.stable_revision:
                 components.update(revision.spec.components)
     return components
+
+
+def _components_in_history(session: Session, policy: str) -> set[str]:
+    """Returns the components of all retained revisions. Until a policy is complete, nodes can hold any of them."""
+    request = policy_pb2.ListPolicyRevisionsRequest(name=policy)
+    revisions = session.connection.fetch_all(request).revisions
+    return {name for revision in revisions for name in revision.spec.components}
 
 
 def _rollout_of(session: Session, name: str) -> rollout_pb2.Rollout:

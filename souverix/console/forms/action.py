@@ -11,7 +11,7 @@ from souverix.cli.connection import conflict_notices
 from souverix.client import AsyncClient, BadInput, ClientError
 from souverix.console.display import sentence
 from souverix.console.view import View
-from souverix.v1 import access_pb2, policy_pb2
+from souverix.v1 import access_pb2, job_pb2, policy_pb2
 
 #: The text of each field. Several values are on a line each.
 Form = Mapping[str, str]
@@ -58,8 +58,8 @@ class Outcome:
     warnings: list[str] = field(default_factory=list)
     #: The most nodes that it changes, if the command counts them. None: unknown.
     node_count: int | None = 0
-    #: The plan that the command fetched for a policy edit, if any.
-    plan: policy_pb2.PreviewPolicyResponse | None = None
+    #: The plan that the command fetched for a policy edit or a job, if any.
+    plan: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse | None = None
 
     @property
     def conflict_notices(self) -> list[str]:

@@ -19,7 +19,7 @@ from souverix.cli.session import Session
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, WaitedTooLong
 from souverix.console.forms.action import MAX_TARGETS, Form, Outcome, Write
 from souverix.console.forms.command_line import CommandLine, short
-from souverix.v1 import node_pb2, policy_pb2
+from souverix.v1 import job_pb2, node_pb2, policy_pb2
 
 #: After this time, a form makes no further call. Browsers wait five minutes for the dry run and the run together.
 MAX_RUN_S = 120.0
@@ -82,7 +82,7 @@ class _Calls:
             if isinstance(request, policy_pb2.PreviewPolicyRequest):
                 request.thorough = True  # The user confirms the exact number of changed nodes.
             reply = self._wait(self._client.call(request))
-            if isinstance(reply, policy_pb2.PreviewPolicyResponse):
+            if isinstance(reply, policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse):
                 self._outcome.plan = reply
             return reply
         name = short(getattr(request, "name", ""))

@@ -8,11 +8,12 @@ from typing import Any
 from souverix.client import AsyncClient
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.console.forms.action import Outcome, Panel
-from souverix.v1 import domain_pb2
+from souverix.v1 import domain_pb2, policy_pb2
 
 
 async def _load(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
-    if (found := outcome.plan) is None:
+    found = outcome.plan
+    if not isinstance(found, policy_pb2.PreviewPolicyResponse):
         return {"found": None}
     name = getattr(outcome.request, "name", "") or outcome.reply.policy.name
     home = await client.call(domain_pb2.GetDomainRequest(name=name.rsplit("/", 2)[0]))

@@ -51,6 +51,10 @@ async def _access(client: AsyncClient, outcome: Outcome) -> dict[str, Any]:
     return {"spec": reply.binding.spec, "domain": reply.binding.domain, "is_taken": is_taken}
 
 
+async def _job_plan(client: AsyncClient, outcome: Outcome) -> dict[str, Any]:
+    return {"found": outcome.plan}
+
+
 _ACCESS = Panel("access-preview", _access)
 
 #: What some forms have beyond their declaration, as fields of `Action`.
@@ -59,7 +63,10 @@ _REFINED: dict[str, dict[str, Any]] = {
         "description": "A policy declares versions and configurations for the nodes of this domain and below.",
         "preview": policy_preview.PREVIEW,
     },
-    "create-job": {"description": "A job runs a command once on each selected node, in waves."},
+    "create-job": {
+        "description": "A job runs a command once on each selected node, in waves.",
+        "preview": Panel("job-preview", _job_plan),
+    },
     "edit-policy": {"preview": policy_preview.PREVIEW},
     "delete-policy": {"preview": policy_preview.PREVIEW},
     "create-role-binding": {

@@ -14,6 +14,7 @@ from controller.fleet.desired.effective import (
     Level,
     PolicyAt,
     effective_state,
+    effective_state_by,
     policies_along,
 )
 from controller.fleet.facts import exists
@@ -87,10 +88,11 @@ class FixCommands:
             return "command", "apply-desired", node
         if policy and (is_desired or policy.spec.enforced or self._can_edit(fix, policy)):
             return self._edit(fix, policy)
+        override = ("set", "desired-state", node, *fix.option)
         # A zone patch has no effect on a node that overrides the version or names its policy.
         if (source and not policy) or effective.desired.policy:
-            return "set", "desired-state", node, *fix.option
-        return self._zone_patch(fix, set(policy.spec.tags if policy else ()))
+            return override
+        return self._zone_patch(fix, set(policy.spec.tags if policy else ())) or override
 
     def _can_edit(self, fix: Fix, policy: PolicyAt) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
@@ -107,7 +109,20 @@ class FixCommands:
         strategy = () if latest.HasField("strategy") else _STRATEGY
         return "set", "policy", name, *fix.option, *strategy
 
-    def _zone_patch(self, fix: Fix, tags: set[str]) -> Command:
+    def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
+        """Returns whether a zone patch for `tags` could replace a later version that a node inherits."""
+        policies, field = self._along(fix.domain), GovernedField("target_version", fix.component)
+        for policy in policies:
+            is_weaker = policy.domain != fix.domain and not policy.spec.enforced
+            if is_weaker and is_downgrade(fix.version_in(policy.spec), fix.version):
+                node_tags = tags.union(policy.spec.tags)
+                selected = [each for each in policies if node_tags.issuperset(each.spec.tags)]
+                if effective_state_by(selected).decided_by.get(str(field)) == policy.name:
+                    return True
+        return False
+
+    def _zone_patch(self, fix: Fix, tags: set[str]) -> Command | None:
+        """Returns the command that creates or follows a zone patch, or None if a new patch would be unsafe."""
         priority = 0
         for history in histories_in(self._state, fix.domain):
             if (spec := history.spec) is not None and fix.version_in(spec):
@@ -115,6 +130,8 @@ class FixCommands:
                     return "rollout", "status", f"{fix.domain}/{history.policy}"
                 # The patch must not replace the versions that the domain has chosen for other nodes.
                 priority = min(priority, spec.priority - 1)
+        if self._could_downgrade(fix, tags):
+            return None
         stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[:MAX_STEM].rstrip("-")
         id_, numbers = stem, itertools.count(2)
         while exists(self._state, fix.domain, f"policies/{id_}"):

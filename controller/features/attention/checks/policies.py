@@ -135,28 +135,28 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     if not versions or len(versions) != len(declared_in(spec)):
         return
     ancestors = path_to(facts, history.owner)[:-1]
+    # A patch overrides on purpose the revisions that its writer knew to be stable.
     stable_since_ms = {
         each.name: max(each.stable.time_ms, each.stable.stable_ms or 0)
         for domain in ancestors
         for each in histories_in(facts, domain, history.owner)
-        if each.stable
+        if each.stable and each.stable.id not in current.record.inherited_revisions
     }
-    if max(stable_since_ms.values(), default=0) <= current.time_ms:
+    if not stable_since_ms:
         return
     others = policies_at(
         (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
     )
-    since_ms = 0
+    since_ms = current.time_ms
     for field, version in versions.items():
         declaring = [each for each in others if field in versions_in(each.spec)]
-        inherited_ms = max((stable_since_ms.get(e.name, 0) for e in declaring), default=0)
-        # A policy that was written after the inherited ones became stable holds its nodes back on purpose.
-        if inherited_ms <= current.time_ms:
+        inherited_ms = [stable_since_ms[e.name] for e in declaring if e.name in stable_since_ms]
+        if not inherited_ms:
             return
         uncovered = _versions_for(declaring, spec.tags, field.component)
         if not all(each == version or is_downgrade(each, version) for each in uncovered):
             return
-        since_ms = max(since_ms, inherited_ms)
+        since_ms = max(since_ms, *inherited_ms)
     patched = ", ".join(f"{field.component} {version}" for field, version in versions.items())
     message = f"the inherited policies now provide at least {patched}; delete this policy to follow them again"
     yield _condition(ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy")

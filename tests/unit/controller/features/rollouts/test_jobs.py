@@ -197,3 +197,9 @@ async def test_a_node_at_intervals_gets_time_for_its_visits_and_soaks_until_the_
     assert step_state(controller, "n1") is State.SOAKING
     await submit(controller, partial(visit, node="n1"))
     await until(lambda: step_state(controller, "n1") is State.SUCCEEDED)
+
+
+async def test_a_job_has_no_component_order(controller: Controller) -> None:
+    code, info, _ = await refusal(start_job(controller, component_order=["app"]))
+    assert code == grpc.StatusCode.INVALID_ARGUMENT
+    assert info.metadata["field"] == "spec.strategy.component_order"

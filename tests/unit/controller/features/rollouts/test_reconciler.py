@@ -158,7 +158,9 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     await start(controller, waves=[CANARY])
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["canary"]
-    assert (await rollout(controller)).reason == "canary: no node has been updated yet"
+    assert (
+        await rollout(controller)
+    ).reason == "canary: waiting for the first node to update and soak"
     await update(controller, "canary")
     await until(lambda: len(updating(controller)) == 3)
     records = [item.write.body() for item in controller.replica.state.audits]
@@ -410,6 +412,25 @@ async def test_an_automatic_abort_rolls_back_and_only_slot_holders_ignore_a_free
     assert shown.target_revision == shown.stable_revision != shown.revision
 
 
+async def test_status_explains_a_failure_after_its_rollback(controller: Controller) -> None:
+    await add_nodes(controller, "n1")
+    await start_stable(controller)
+    await edit(controller, on_failure="abort")
+    await until(lambda: updating(controller))
+    await controller.clock.advance(seconds=1)
+    await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
+    await update(controller, "n1", version="1.0")
+    await controller.clock.advance(seconds=10)
+    status = await explained(controller)
+    assert status.advice == advice_pb2.ADVICE_UNSAFE
+    assert status.warnings == ["n1 failed: the node is not healthy"]
+
+    await edit(controller, app("3.0"))
+    await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
+    await controller.clock.advance(seconds=10)
+    assert not (await explained(controller)).warnings
+
+
 async def test_a_pruned_aborted_revision_rolls_back_during_a_pause(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start_stable(controller)
@@ -560,7 +581,7 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
         ({"waves": [{"percent": 25}, {"percent": 25}]}, "waves[1]"),
         ({"waves": [{"name": "canary"}, {"node_filter": "tags:lab"}]}, "waves[1]"),
         ({"waves": [{"name": "a", "percent": 5}, {"name": "a"}]}, "waves[1].name"),
-        ({"component_order": ["typo"]}, "component_order"),
+        ({"component_order": ["app", "app"]}, "component_order"),
         ({"max_unavailable": 0}, "max_unavailable"),
         ({"waves": [{"node_filter": "colour = red"}]}, "waves[0].node_filter"),
         ({"condition": "battery >"}, "condition"),

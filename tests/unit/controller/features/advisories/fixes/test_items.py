@@ -168,6 +168,28 @@ async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
     assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])) == expected
 
 
+@pytest.mark.parametrize(
+    ("trial", "expected"),
+    [
+        ({"priority": 1}, "set desired-state n1"),
+        ({"priority": -1}, "create policy zone/fix-web"),
+        ({"enforced": True}, "create policy zone/fix-web"),
+    ],
+)
+async def test_no_zone_patch_replaces_a_later_inherited_version(
+    root: Controller, trial: dict[str, Any], expected: str
+) -> None:
+    await root.declare("zone")
+    await release(root, "1", "2", "3")
+    await runs(root, "n1", "1", "zone")
+    await create_policy(root, "global/web", "1")
+    await create_policy(root, "global/trial", "3", tags=["trial"], **trial)
+
+    commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), "zone")
+
+    assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])[:3]) == expected
+
+
 async def test_the_lowest_later_verified_clean_release_is_offered(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2", "3")
