@@ -134,7 +134,10 @@ class Counted:
             case "deferred":
                 return node.has_failed or rollouts.may_have_lost_writes
             case "failed":
-                return node.has_failed
+                # A step that was lost may have replaced the target on the node.
+                assigned = twin.declaration.merge(rollouts.specs(twin.pins))
+                has_drifted = not all(node.components[n].runs(e) for n, e in assigned.items())
+                return node.has_failed or (has_drifted and rollouts.may_have_lost_writes)
             case "stuck" | "silent":
                 return node.is_down
             case "succeeded" if self._target:
