@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any
 
 import click
-import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
@@ -21,6 +20,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
 from souverix.client.rollouts import cut_off_notes, is_at_rest, is_job, not_updated_in
 from souverix.settings.options import Decorator, option
@@ -106,7 +106,7 @@ def status(session: Session, name: str, names_job: bool, watch: bool, limit: int
     try:
         _, rollout = ROLLOUTS.fetch(session, name)
     except Refused as refused:
-        if refused.code is grpc.StatusCode.NOT_FOUND and not names_job:
+        if refused.code is StatusCode.NOT_FOUND and not names_job:
             with suppress(Refused):
                 ROLLOUTS.fetch(session, _rollout_name(name, names_job=True))
                 refused.next_step = f"{options.short_name(name)} is a job: add --job"
