@@ -135,7 +135,13 @@ def observe_command(
 def is_at_rest(step: Step, report: Report, now_ms: int, live_since_ms: int | None) -> bool:
     """Returns whether a node is known to be idle and as healthy as before a step. See `observe` for the parameters."""
     is_known = live_since_ms is not None and _is_fresh(step, report, now_ms, live_since_ms)
-    return is_known and not _is_worse_than_before(step, report) and not is_changing(report)
+    # The agent can still fall back while it soaks the step's target.
+    is_soaking = report.has(step.components) and any(
+        each.state in _AGENT_SOAKING for _, each in _updates_for(step, report)
+    )
+    return is_known and not (
+        is_soaking or is_changing(report) or _is_worse_than_before(step, report)
+    )
 
 
 def is_changing(report: Report) -> bool:

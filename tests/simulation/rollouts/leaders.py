@@ -272,6 +272,7 @@ class Leader:
             delivered = self._desired.maintained_state(domain, node.name, self._now_ms()).apply
             self._rollouts.checks.delivering(state, node, delivered)
             node.open_steps = open_steps(assignment_of(state, domain, node.subject))
+            node.override = self._rollouts.declaration(state, domain, node).override
             node.receive(delivered)
         if link is None or link.mode != mode:
             link = connectivity_pb2.LinkState(mode=mode)

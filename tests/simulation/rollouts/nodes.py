@@ -68,11 +68,13 @@ class Update(NamedTuple):
     #: The ID of the step that the update belongs to, if any.
     step: str
     soak_ms: int
+    #: Whether the override supplies every changed value. It needs no slot, even if it arrives with a step's terms.
+    is_override: bool
 
     @property
     def policy(self) -> str:
-        """The resource name of the step's policy, if any."""
-        return "/".join(self.step.split("/")[:4])
+        """The resource name of the policy whose budget must cover the update, if any."""
+        return "" if self.is_override else "/".join(self.step.split("/")[:4])
 
 
 class Node:
@@ -94,6 +96,8 @@ class Node:
         self.soaked: set[str] = set()
         #: The steps that the last delivery belongs to. Its terms name only the newest.
         self.open_steps: list[Step] = []
+        #: The node's override at the time of the last delivery.
+        self.override: Spec = {}
         #: Whether each command succeeded, by ID.
         self.commands: dict[str, bool] = {}
         self.was_offline = self.has_failed = False
@@ -175,8 +179,15 @@ class Node:
             if targets := {
                 n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)
             }:
-                self._start(Update(dict(parts), targets, step, terms.soak_time.ToMilliseconds()))
+                soak_ms = terms.soak_time.ToMilliseconds()
+                self._start(Update(dict(parts), targets, step, soak_ms, self._is_override(targets)))
                 return
+
+    def _is_override(self, targets: Spec) -> bool:
+        return all(
+            values == self.components[name].values | self.override.get(name, {})
+            for name, values in targets.items()
+        )
 
     def _runs(self, step: Step) -> bool:
         """Returns whether a step's components are healthy and as delivered, whichever update brought them there."""

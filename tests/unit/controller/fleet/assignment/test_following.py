@@ -110,6 +110,22 @@ def test_a_repair_by_an_override_frees_the_slot_but_proves_nothing() -> None:
     assert site.state() is State.INCONCLUSIVE
 
 
+def test_an_overridden_step_keeps_its_slot_while_the_agent_can_still_fall_back() -> None:
+    site = updating()
+    site.report(V2)
+    actual = ACTUAL_STATE.message()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[0].updates.add(
+        state="UPDATE_STATE_SOAKING", attempt=site.sent().terms.attempt
+    )
+    site.write(ACTUAL_STATE, actual)
+    site.override(sip=spec("3.0"))
+    site.follow()
+    assert site.state() is State.SOAKING
+    site.report(V3)
+    assert site.state() is State.INCONCLUSIVE
+
+
 def test_a_failed_step_keeps_its_pin() -> None:
     site = updating()
     site.report(V1, fell_back=True)
