@@ -260,6 +260,37 @@ def test_a_prune_waits_for_a_pending_edit_that_drops_the_component(fleet: Fleet)
     assert "waiting to prune until global/old is complete" in repository.diff()
 
 
+@pytest.mark.parametrize(
+    ("name", "spec"),
+    [("trial", {}), ("hotfix", {"priority": 1}), ("hotfix", {"priority": -1, "enforced": True})],
+)
+def test_pruning_two_policies_does_not_uncover_the_weaker_one(
+    repository: Repository, nodes: list[Host], name: str, spec: dict[str, Any]
+) -> None:
+    repository.commit({"expires": 300}, name, **spec)
+    repository.ctl("apply --yes -f", repository.file)
+    repository.await_completion(name)
+    repository.ctl("set policy global/sip --needs-approval")
+    before = write_times(nodes)
+
+    repository.commit({}, "unrelated", components=None, strategy=None)
+    plan = repository.diff()
+    for _ in range(2):
+        applied = repository.apply()
+        repository.fleet.advance(seconds=4 * SOAK_TIME_S)
+        assert expiries(nodes) == [300, 300]
+        assert "waiting to prune until global/sip is complete" in applied.err
+    assert "updates 2 nodes" not in plan
+    assert "waiting to prune until global/sip is complete" in plan
+
+    approver = repository.fleet.add_user("anna", "domain-admin")
+    repository.ctl("rollout approve global/sip", user=approver)
+    repository.await_completion()
+    repository.roll_out(name)
+    assert repository.diff(ExitCode.OK) == ""
+    assert write_times(nodes) == before
+
+
 def test_a_patch_of_a_disconnected_zone_is_obsolete_if_upstream_was_ahead(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl("create policy global/sip --version sip=1.0")

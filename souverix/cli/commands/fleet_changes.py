@@ -20,7 +20,7 @@ from souverix.cli.commands.declarations import (
     owner_of,
 )
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.fleet.policies import OWNER_LABEL
+from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.listing import items_of
 from souverix.cli.requests import fill
@@ -28,7 +28,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
-from souverix.v1 import aspect_names
+from souverix.v1 import aspect_names, policy_pb2
 
 
 @dataclass(frozen=True)
@@ -140,12 +140,20 @@ def plan(
     owned = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
     for kind in reversed([each for each in KINDS.values() if each not in SINGLETONS]):
         # Lists have domains after their parents, which must be deleted last.
+        resources = list(reversed(list_declared(session, kind, filter=owned)))
+        if kind is POLICIES:
+            resources.sort(key=precedence_of)
         changes += [
             Change(kind, resource, None)
-            for resource in reversed(list_declared(session, kind, filter=owned))
+            for resource in resources
             if owner_of(resource) == owner and resource.name not in names
         ]
     return changes
+
+
+def precedence_of(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
+    """Returns a key that sorts the policies of one domain from the lowest precedence to the highest."""
+    return policy.spec.enforced, policy.spec.priority, policy.id
 
 
 def count_nodes(session: Session, changes: Sequence[Change]) -> int | None:

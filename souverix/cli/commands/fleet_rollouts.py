@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from souverix.cli.commands.declarations import Declaration
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet_changes import Change
+from souverix.cli.commands.fleet_changes import Change, precedence_of
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
@@ -74,11 +74,14 @@ def blockers_of(session: Session, change: Change, pending: Collection[Change]) -
         if each.name.startswith(prefix) and not each.complete
     }
     for edit in edits:
-        if edit.after is None:
-            unfinished.pop(edit.name, None)
-        else:
+        if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
             unfinished.setdefault(edit.name, set()).update(before, edit.after.spec.components)
+        elif precedence_of(edit.before) < precedence_of(change.before):
+            # The weaker policy must be gone first, or this deletion would uncover its values.
+            unfinished.setdefault(edit.name, set()).update(edit.before.spec.components)
+        else:
+            unfinished.pop(edit.name, None)
     return prune_blockers(components, ((name, held, False) for name, held in unfinished.items()))
 
 
