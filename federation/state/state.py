@@ -304,7 +304,9 @@ class State:
         if self.validity.bounds.concern(stream):
             decoded = decoded.with_events(run.events, follows)
         state.waiting.append(decoded)
-        if stream.origin.controller != self.controller:
+        if stream.origin.controller == self.controller:
+            self.timestamp_caps.note_copies(stream, run.seal.chain_hash, decoded.writes, commit)
+        else:
             self.timestamp_caps.note_ahead(
                 stream, run.seal.chain_hash, decoded.writes, commit.time_ms, commit.clock
             )

@@ -5,7 +5,7 @@ writes one cap (`Admission`) into the events' domain, in the commit that receive
 wrote the events, it remembers them with the time of receipt and writes the cap later.
 
 A controller whose own clock was set back caps its own events. It does so once a peer's clock confirms that its clock
-had run ahead and is not behind now.
+had run ahead and is not behind now. The same applies to the copies that a move makes of events that are not capped yet.
 
 The effective time of an event is the minimum of its timestamp and all caps. Caps are replicated, so it is the same
 everywhere.
@@ -74,6 +74,13 @@ def caps_ahead(
             yield stream, cap_of(stream, ahead, stream_state.chain_hash, stamp_of(time_ms))
 
 
+def uncapped_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
+    """Returns the time that the controller's own events have without a cap that is still to be written."""
+    return (
+        wall_ms_of(record.copied_stamp) or stream_state.index.time_ms_of(record.last_sequence) or 0
+    )
+
+
 class TimestampCaps:
     """The recorded caps by stream, and the events that wait for a cap."""
 
@@ -106,13 +113,28 @@ class TimestampCaps:
         ahead = [write.sequence for write in writes if write is not None and write.stamp > limit]
         if not ahead:
             return
-        received_stamp = max(clock, stamp_of(time_ms))
-        waiting = self.uncapped.setdefault(stream, [])
-        if len(waiting) < MAX_UNCAPPED_PER_STREAM:
-            waiting.append(cap_of(stream, ahead, chain_hash, received_stamp))
-        else:
-            waiting[-1].last_sequence = ahead[-1]
-            waiting[-1].received_stamp = received_stamp
+        self._add_waiting(stream, cap_of(stream, ahead, chain_hash, max(clock, stamp_of(time_ms))))
+
+    def note_copies(
+        self,
+        stream: StreamId,
+        chain_hash: bytes,
+        writes: Sequence[Write | None],
+        commit: event_pb2.Commit,
+    ) -> None:
+        """Remembers a move's copies that are ahead of their commit. A cap on the originals does not cover them."""
+        limit = max(commit.clock, stamp_of(commit.time_ms + MAX_AHEAD_MS))
+        stamps = {
+            write.sequence: write.stamp
+            for write in writes
+            if write is not None and write.stamp > limit and write.event().HasField("moved_from")
+        }
+        if stamps:
+            record = cap_of(
+                stream, list(stamps), chain_hash, max(commit.clock, stamp_of(commit.time_ms))
+            )
+            record.copied_stamp = max(stamps.values())
+            self._add_waiting(stream, record)
 
     def note_clock_set_back(
         self, own: Mapping[StreamId, StreamState], commit: event_pb2.Commit
@@ -128,7 +150,7 @@ class TimestampCaps:
             waiting = [
                 record
                 for record in self.uncapped.pop(stream, ())
-                if (stream_state.index.time_ms_of(record.last_sequence) or 0) > time_ms
+                if uncapped_ms(stream_state, record) > time_ms
             ]
             if waiting:
                 self.uncapped[stream] = waiting
@@ -147,6 +169,15 @@ class TimestampCaps:
         return min(
             [write.stamp, *(cap for first, last, cap in ranges if first <= write.sequence <= last)]
         )
+
+    def _add_waiting(self, stream: StreamId, record: facts_pb2.Admission) -> None:
+        waiting = self.uncapped.setdefault(stream, [])
+        if len(waiting) < MAX_UNCAPPED_PER_STREAM:
+            waiting.append(record)
+        else:
+            waiting[-1].last_sequence = record.last_sequence
+            waiting[-1].received_stamp = record.received_stamp
+            waiting[-1].copied_stamp = max(waiting[-1].copied_stamp, record.copied_stamp)
 
     def _settle(self, stream: StreamId, first: int, last: int, cap: int) -> None:
         """Removes waiting entries that this cap covers with an equal or lower timestamp."""

@@ -9,7 +9,7 @@ from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.identifiers import Key, StreamId
 from federation.state.conflicts import DueConflict
 from federation.state.state import State
-from federation.state.timestamp_caps import cap_key, caps_ahead, stands_above
+from federation.state.timestamp_caps import cap_key, caps_ahead, stands_above, uncapped_ms
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -82,7 +82,7 @@ def timestamp_caps_due(
         writer = stream.origin.controller
         if writer != state.controller:
             return stands_above(table, own_domain, keys.domain_of(writer), stream)
-        made_ms = state.streams[stream].index.time_ms_of(record.last_sequence) or 0
+        made_ms = uncapped_ms(state.streams[stream], record)
         return latest_ms is not None and made_ms > latest_ms + MAX_AHEAD_MS
 
     due = [

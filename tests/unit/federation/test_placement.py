@@ -4,9 +4,11 @@ import pytest
 
 from federation.errors import NotFound
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
+from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import concurrent_writes
+from federation.writes.due_records import timestamp_caps_due
 from federation.writes.placement import (
     carry_late_writes,
     common_ancestor,
@@ -123,6 +125,31 @@ def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_i
         before.origin.controller,
         before.sequence,
     )
+
+
+@pytest.mark.parametrize("was_ahead", [True, False], ids=["clock was ahead", "clock is behind"])
+def test_a_copy_made_after_the_clock_was_set_back_is_capped_like_its_original(
+    was_ahead: bool,
+) -> None:
+    fleet, hour_ms = Fleet(), 3_600_000
+    root = fleet.root
+    root.now_ms += 2 * hour_ms
+    set_version(root, "v2")
+    root.now_ms -= hour_ms
+    fleet.move()
+    true_ms = root.now_ms if was_ahead else root.now_ms + hour_ms
+
+    def write_caps(proposal: Proposal) -> None:
+        for key, cap in timestamp_caps_due(root.state, ROOT, true_ms):
+            proposal.write(*key, cap, principal="controller:root")
+
+    root.submit(write_caps)
+
+    assert not timestamp_caps_due(root.state, ROOT, true_ms + 1)
+    for domain in (OLD, NEW):
+        key = Key(domain, NODE, DESIRED_STATE)
+        (write,) = root.state.siblings(key)
+        assert 0 <= wall_ms_of(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
 
 
 def test_every_sibling_is_carried_over_beside_the_others() -> None:
