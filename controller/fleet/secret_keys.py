@@ -6,6 +6,7 @@ from controller.fleet.command.targets import delivering_controller
 from controller.fleet.set_back import latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key
+from federation.rules.bounds import block_of
 from federation.state.state import State
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.v1.secret_pb2 import SecretKey
@@ -25,14 +26,14 @@ def exclusions(state: State, domain: str) -> dict[str, int]:
     """Returns the controllers in a domain's subtree that were retired or revoked, each with a number that rises
     whenever this happens.
     """
-    tree, bounds = state.authority, state.validity.bounds
+    tree, sealed = state.authority, state.validity.bounds.sealed_incarnation
     records = [tree.records[each] for each in tree.subtree_of(domain) if each in tree.records]
     records += [each for each in tree.retired.values() if tree.is_within(each.domain, domain)]
     return {
         each.controller: count
         for each in records
         if each.controller
-        and (count := bounds.sealed_incarnation(each.controller) + (each.domain in tree.retired))
+        and (count := block_of(sealed(each.controller)) + (each.domain in tree.retired))
     }
 
 

@@ -13,7 +13,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.facts import Facts, authority_in, state_of
 from federation.events.aspects import LOG_SET_BACK
 from federation.events.clock import wall_ms_of
-from federation.events.identifiers import Identity, Key
+from federation.events.identifiers import Identity, Key, Lane
+from federation.rules.bounds import INCARNATIONS_PER_BLOCK
 from federation.state.dropped_events import MAX_REMEMBERED
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
@@ -63,11 +64,28 @@ def restored_incarnation(facts: Facts, domain: str) -> int:
 def is_unrecorded(facts: Facts, identity: Identity) -> bool:
     """Returns whether a controller writes under a later incarnation and its log does not say why."""
     state = state_of(facts)
-    if identity.incarnation <= state.validity.bounds.sealed_incarnation(identity.controller) + 1:
+    restored = _last_restore(state, identity)
+    if not restored:
         return False
     writes = facts.siblings(key_of(identity.domain, identity.controller))
     is_in_tree = state.authority.path_of(identity.domain) is not None
-    return is_in_tree and all(write.body().incarnation < identity.incarnation for write in writes)
+    return is_in_tree and all(write.body().incarnation < restored for write in writes)
+
+
+def _last_restore(state: State, identity: Identity) -> int:
+    """Returns the latest incarnation that a restore has started and that may lack a valid record, or 0."""
+    revoked = state.validity.bounds.sealed_incarnation(identity.controller)
+    if identity.incarnation > revoked + 1:
+        return identity.incarnation
+    if not revoked or identity.incarnation <= revoked:
+        return 0
+    # A revocation voids the record of a restore that the parent had not seen. That must not end recovery mode.
+    voided = (
+        stream.origin.incarnation
+        for stream, held in state.own_streams().items()
+        if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL) and not held.applied
+    )
+    return max((each for each in voided if each % INCARNATIONS_PER_BLOCK != 1), default=0)
 
 
 def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts_pb2.LogSetBack:

@@ -10,6 +10,7 @@ does not depend on the order of arrival.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -27,6 +28,10 @@ CHAIN_CONTRADICTED = "CHAIN_CONTRADICTED"
 
 #: Facts that limit the effect of other events. Each applies to all events, also to those that arrived before it.
 BOUNDING_FACTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
+
+#: A revocation ends a whole block of this many incarnations, and the controller continues with the next block. So it
+#: also covers incarnations that the controller has started after a restore and that its parent has not seen.
+INCARNATIONS_PER_BLOCK = 1_000
 
 #: Tells whether the first domain equals the second one or is below it.
 IsWithin = Callable[[str, str], bool]
@@ -153,6 +158,11 @@ class Bounds:
         """Returns the decisions on events of a stream. Discards come first, because they take precedence."""
         found = self._decisions.get(stream)
         return sorted(found, key=lambda d: (not d.discards, d)) if found else []
+
+
+def block_of(incarnation: int) -> int:
+    """Returns the number of the block that contains an incarnation, starting at 1. Returns 0 for incarnation 0."""
+    return math.ceil(incarnation / INCARNATIONS_PER_BLOCK)
 
 
 def decided_stream(fact: facts_pb2.UnappliedBatchDecision) -> StreamId:

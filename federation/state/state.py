@@ -460,8 +460,14 @@ class State:
         A decision that its author was not entitled to make is ignored, even if this controller wrote it.
         """
         aspect, body = write.aspect, write.body()
-        is_decision = aspect in BATCH_DECISION_ASPECTS
-        if is_decision and check_decision(stream, write, self.keys, self.authority):
+        # After a repair, the log can declare a domain later than this controller's own decisions about it. These were
+        # checked when they were written, and must stay in effect.
+        precedes_domain = (
+            stream.origin.controller == self.controller
+            and self.authority.path_of(stream.domain) is None
+        )
+        needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
+        if needs_check and check_decision(stream, write, self.keys, self.authority):
             return
         self.validity.take(aspect, body)
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:

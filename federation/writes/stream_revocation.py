@@ -1,8 +1,8 @@
 """Revokes the streams of a controller below, and grants it a new key to continue.
 
 A revocation (`StreamSealed`) names the last valid event of each stream. Everywhere, later events of the controller are
-invalid, and so is everything that depends on them. The controller continues under its next incarnation, with a key
-granted for that incarnation.
+invalid, and so is everything that depends on them. The controller continues with its next block of incarnations, and
+a key granted for that block.
 """
 
 from __future__ import annotations
@@ -12,12 +12,16 @@ from collections.abc import Mapping
 from federation.errors import InvalidWrite, NotFound, OutOfReach, WrongState
 from federation.events.chain import key_id_of
 from federation.events.identifiers import StreamId
+from federation.rules.bounds import INCARNATIONS_PER_BLOCK, block_of
 from federation.rules.streams import StreamState
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 
 #: The last valid event of a stream, and the chain hash after it.
 Position = tuple[int, bytes]
+
+#: The highest incarnation that the wire format can represent.
+_MAX_INCARNATION = 2**32 - 1
 
 
 def domain_below(state: State, own_domain: str, controller: str) -> str:
@@ -42,12 +46,13 @@ def domain_below(state: State, own_domain: str, controller: str) -> str:
 
 
 def last_incarnation(state: State, controller: str) -> int:
-    """Returns the highest known incarnation under which a controller wrote or may write."""
+    """Returns the last incarnation of the highest block in which a controller is known to write or to have a key."""
     granted = (
         grant.first_incarnation for grant in state.keys.grants() if grant.controller == controller
     )
     wrote = (s.origin.incarnation for s in state.streams if s.origin.controller == controller)
-    return max(1, *granted, *wrote, state.validity.bounds.sealed_incarnation(controller))
+    known = max(1, *granted, *wrote, state.validity.bounds.sealed_incarnation(controller))
+    return min(block_of(known) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
 
 
 def streams_below(state: State, controller: str, domain: str) -> list[StreamId]:

@@ -103,6 +103,6 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(
     update_policy(zone, "zone/sip", "recovered")
     fleet.advance(seconds=3)
     assert policies(root, "zone") == {"sip": "recovered"}
-    assert incarnation(zone) == 2
+    assert incarnation(zone) == 1001
     assert audit_entries(root, "RevokeController")
     assert audit_entries(root, "GrantSigningKey")

@@ -35,8 +35,7 @@ CALM = 0.1
 RESTORED = 0.25
 RESTORED_AND_REVOKED = 0.06
 
-#: Another part of it, in which signing keys are rotated. A lost rotation makes its controller write under a new
-#: incarnation at once, and a revocation that misses this incarnation is a known limitation.
+#: Another part of it, in which signing keys are rotated.
 RESTORED_AND_ROTATED = 0.09
 
 #: Share of runs in which children may send only some events.

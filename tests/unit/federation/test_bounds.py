@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.set_back import is_unrecorded
 from controller.pki.signing import Ed25519Signer
 from federation.errors import KeyNotInForce, NotFound, OutOfReach, WrongState
 from federation.events.aspects import POLICY, STREAM_SEALED
@@ -18,6 +19,7 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
+from federation.writes.repair import truncate
 from federation.writes.stream_revocation import domain_below
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
@@ -230,7 +232,7 @@ def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_
     tree.root.receive_from(tree.zone)
 
     assert version(tree.region.state) == version(tree.root.state) == "healed"
-    stream = StreamId(ZONE, tree.zone.identity.origin._replace(incarnation=3), Lane.STATE)
+    stream = StreamId(ZONE, tree.zone.identity.origin._replace(incarnation=1002), Lane.STATE)
     standing = tree.region.state.keys.check_entitlement(
         stream, ZONE, 1, 1, stolen.key_id, tree.region.state.authority
     )
@@ -241,7 +243,7 @@ def test_the_stolen_key_seals_nothing_of_a_later_incarnation_also_where_it_came_
     tree: Tree,
 ) -> None:
     """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
-    thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation=7)
+    thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation=1007)
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
     thief.write_policy(ZONE, "evil")
@@ -254,6 +256,54 @@ def test_the_stolen_key_seals_nothing_of_a_later_incarnation_also_where_it_came_
 
     assert version(tree.root.state) == ""
     assert tree.root.state.streams[stream_of(thief)].waiting_reason == "KEY_NOT_VALID"
+
+
+def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tree) -> None:
+    tree.zone.go_on_after(1)
+    tree.zone.write_policy(ZONE, "restored")
+    tree.zone.signer = Ed25519Signer.generate()
+    tree.region.expel(tree.zone.name)
+    tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
+    tree.zone.receive_from(tree.region)
+    assert version(tree.zone.state) == ""
+
+    tree.zone.go_on()
+    tree.zone.write_policy(ZONE, "healed")
+    tree.region.receive(tree.zone.name, tree.zone.commits[-1].runs[0])
+    assert version(tree.region.state) == "healed"
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_restore_is_recorded_again_if_a_revocation_voids_it(
+    tree: Tree, is_restored: bool
+) -> None:
+    if is_restored:
+        tree.zone.go_on_after(1)
+    tree.zone.rotate_key()
+    tree.region.expel(tree.zone.name)
+    tree.zone.receive_from(tree.region)
+    tree.zone.go_on()
+    assert is_unrecorded(tree.zone.state, tree.zone.identity) == is_restored
+
+
+def test_the_highest_possible_incarnation_can_be_revoked(tree: Tree) -> None:
+    tree.zone.go_on_after(2**32 - 2)
+    tree.zone.write_policy(ZONE, "evil")
+    tree.region.receive_from(tree.zone)
+    tree.region.expel(tree.zone.name, {})
+    assert version(tree.region.state) == ""
+
+
+def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(
+    tree: Tree,
+) -> None:
+    region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
+    region.go_on_after(1)
+    sealed = region.expel(tree.zone.name)
+    region.submit(lambda p: truncate(p, {stream: 0}, tree.root.name))
+    assert (
+        region.replayed().validity.bounds.sealed_incarnation(tree.zone.name) == sealed.incarnation
+    )
 
 
 # Any order.

@@ -77,10 +77,10 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
-    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (1, 1, 0)
+    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (1000, 1, 0)
     state = tree.region.state
     [title] = state.keys.entitlements(ZONE_CONTROL, fresh.key_id)
-    assert (title.domain, title.first_incarnation) == (ZONE, 2)
+    assert (title.domain, title.first_incarnation) == (ZONE, 1001)
     assert not state.validity.needs_rebuild
     [audited] = tree.region.audited("souverix.v1.SigningKeyService/RevokeController")
     assert audited.resource == f"domains/{ZONE}/controllers/{ZONE_CONTROL}"
