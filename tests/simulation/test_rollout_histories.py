@@ -441,3 +441,17 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     assert story.history(SITE).stable is None
     story.reconnect()
     AtRest(story).check_finished()
+
+
+def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(story: Story) -> None:
+    """The domain has another rollback target, so its reports were ignored forever."""
+    story.users.require_approval(B)
+    story.control(SIP, "approve")
+    story.roll_out(SIP, {"sip.version": 2})
+    story.roll_out(SIP, {"sip.version": CRASHES})
+    story.control(SIP, "approve")
+    story.control(SIP, "abort")
+    assert story.running() == [2, 1, 2]
+    record = record_of(story.replica().state, Run(ROOT, ROOT, SIP.subject), ROOT)
+    assert (record.silent_domains, total(record.waves, "deferred")) == (0, 0)
+    AtRest(story).check()

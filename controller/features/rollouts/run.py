@@ -109,6 +109,11 @@ def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]
     for child, record in children.items():
         if domain_of(record.holder) != child:
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
+        if rollout.is_aborted and record.revision == rollout.revision:
+            # A child that has not approved the stable revision rolls back to an earlier one. Its report still counts.
+            view = rollout_of(state, run._replace(domain=child))
+            if view is not None and view.is_aborted and view.is_counted_in(record):
+                record.target = rollout.target
         if child in unreachable:
             mark_unreachable(record, rollout)
     silent = [

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from controller.features.rollouts.counts import FAILED, NODE_STATES, total
 from controller.features.rollouts.engine import Decision
 from controller.features.rollouts.nodes import Start
-from controller.features.rollouts.rollout import Rollout, record_of
+from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, step_of
 from controller.fleet.assignment.states import BROKEN
@@ -89,7 +89,9 @@ class Checks:
             (e, Assignments(proposal, run.domain).of(f"nodes/{e.node}")) for e in decision.starts
         ]
         yield
-        self._check_record(decision.rollout, record, record_of(proposal, run, run.domain))
+        self._check_record(
+            proposal.state, decision.rollout, record, record_of(proposal, run, run.domain)
+        )
         for start, old in before:
             node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
             if new.record == old.record:
@@ -110,7 +112,9 @@ class Checks:
                 known = _commands_for(proposal.state, node) | self._moved_commands[node]
                 self._known_commands.setdefault((command_id, node), known)
 
-    def _check_record(self, rollout: Rollout, before: RolloutRun, record: RolloutRun) -> None:
+    def _check_record(
+        self, state: State, rollout: Rollout, before: RolloutRun, record: RolloutRun
+    ) -> None:
         """I24: no more nodes count as updated than have soaked. I20: only a user can accept a failed canary."""
         run, nodes = rollout.run, self._rollouts.nodes
         if record == before:
@@ -118,12 +122,14 @@ class Checks:
         self._holders[run].add(record.holder)
         if self._world.verbose:
             counts = {each: count for each in NODE_STATES if (count := total(record.waves, each))}
-            state = (
+            progress = (
                 f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
                 if run.is_owner
                 else ""
             )
-            self._world.trace(f"{record.holder} counts {run.name} {record.target} {counts} {state}")
+            self._world.trace(
+                f"{record.holder} counts {run.name} {record.target} {counts} {progress}"
+            )
         was_released = before.target == record.target and before.released_waves > 1
         if record.released_waves > 1 and not (
             was_released or rollout.is_stable or rollout.skips_waves
@@ -135,10 +141,17 @@ class Checks:
             )
         if run.is_job:
             soaked = {name for name, node in nodes.items() if self.has_run(node, run.name)}
-        elif edit := self._rollouts.edits[Policy(run.owner, run.id)].get(record.target):
-            soaked = {name for name, step in edit.steps if step in nodes[name].soaked}
         else:
-            return
+            edits, targets = self._rollouts.edits[Policy(run.owner, run.id)], {record.target}
+            if rollout.is_aborted:
+                # Each domain rolls back to the stable revision that it has approved.
+                domains = state.authority.subtree_of(run.domain)
+                views = (rollout_of(state, run._replace(domain=each)) for each in domains)
+                targets.update(each.target for each in views if each and each.is_aborted)
+            if not targets <= edits.keys():
+                return
+            steps = (step for each in targets for step in edits[each].steps)
+            soaked = {name for name, step in steps if step in nodes[name].soaked}
         # Until all domains have reported, a node that has moved can be counted in each of them.
         require(
             total(record.waves, "succeeded") <= sum(1 + nodes[name].moves for name in soaked),
