@@ -55,6 +55,8 @@ class Checks:
         self._holders = defaultdict[Run, set[str]](set)
         #: The job of each command.
         self.jobs: dict[str, str] = {}
+        #: When each job was first found to select no node. It then passes its waves without a canary.
+        self._found_empty_ms: dict[str, int] = {}
         #: By command and node: the node's other commands that the issuer should have known of.
         self._known_commands: dict[tuple[str, Node], set[str]] = {}
         self._moved_commands = defaultdict[Node, set[str]](set)
@@ -140,6 +142,8 @@ class Checks:
                 f"{run.name} opens a wave although a canary has failed",
             )
         if run.is_job:
+            if record.changes_nothing:
+                self._found_empty_ms.setdefault(run.name, self._world.now_ms)
             soaked = {name for name, node in nodes.items() if self.has_run(node, run.name)}
         else:
             edits, targets = self._rollouts.edits[Policy(run.owner, run.id)], {record.target}
@@ -175,7 +179,10 @@ class Checks:
                 )
 
     def _check_job_step(self, run: Run, start: Start, new: AssignedNode) -> None:
-        """I20: only a canary runs a job before one has run it successfully."""
+        """I20: only a canary runs a job before one has run it successfully, unless the node moved into an empty job."""
+        empty_ms = self._found_empty_ms.get(run.name)
+        if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
+            return
         lead, nodes = record_of(new.facts, run, run.owner), self._rollouts.nodes.values()
         if not (start.kind.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
