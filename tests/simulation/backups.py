@@ -56,6 +56,8 @@ class Event(NamedTuple):
     stamp: int
     subject: str
     aspect: Aspect
+    #: The serialized source of a move's copy. A node that moves back brings copies with their originals' timestamps.
+    moved_from: bytes
 
 
 class Backup(NamedTuple):
@@ -335,7 +337,8 @@ class Backups:
 
 
 def _event(domain: str, write: Write) -> Event:
-    return Event(write.origin.controller, domain, write.stamp, write.subject, write.aspect)
+    source = write.event().moved_from.SerializeToString()
+    return Event(write.origin.controller, domain, write.stamp, write.subject, write.aspect, source)
 
 
 def repeat_transfer(proposal: Proposal, domain: str) -> None:
