@@ -53,9 +53,9 @@ def runs_of(*controllers: MemoryController) -> list[event_pb2.Run]:
     ]
 
 
-def taken(at: MemoryController, run: event_pb2.Run) -> Receipt:
+def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Receipt:
     def receive(proposal: Proposal) -> Receipt:
-        return proposal.receive("a peer", run)
+        return proposal.receive(peer, run)
 
     return at.submit(receive)
 

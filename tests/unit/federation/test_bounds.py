@@ -169,6 +169,27 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
     assert contents(observer.replayed()) == contents(observer.state)
 
 
+def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
+    """A gap would close the link again after every reconnect, because relays do not compare revoked streams."""
+    stream = stream_of(tree.zone)
+    tree.zone.write_policy(ZONE, "v1")
+    tree.region.receive_from(tree.zone)
+    [held] = runs_of(tree.zone)
+    fork = event_pb2.Run(
+        stream=held.stream,
+        first_sequence=2,
+        events=held.events,
+        seal=seal(tree.zone.signer, stream, 2, extend(bytes(32), held.events)),
+    )
+    assert taken(tree.region, fork, tree.root.name) is Receipt.GAP
+
+    tree.region.expel(tree.zone.name)
+
+    assert taken(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
+    assert taken(tree.region, fork, tree.zone.name) is Receipt.GAP
+    assert version(tree.region.state) == "v1"
+
+
 # Who may seal.
 
 
