@@ -148,6 +148,10 @@ class KeyRing:
         """Tells whether a key of a controller is known."""
         return (controller, key_id) in self._keys
 
+    def key_count(self, controller: str) -> int:
+        """Returns how many keys of a controller are known."""
+        return sum(owner == controller for owner, _ in self._keys)
+
     def is_bounded(self, controller: str) -> bool:
         """Tells whether a controller's keys have limits, such as a succession or a revocation."""
         return controller in self._bounded

@@ -23,6 +23,10 @@ class Divergence:
         #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
         #: child.
         self._unknown_writers: set[StreamId] = set()
+        #: Positions that a child holds beyond this log, by upstream writer, and how many of its keys were known then.
+        #: The comparison ignores a position whose key is unknown.
+        self._ahead: dict[str, list[PeerPosition]] = {}
+        self._key_counts: dict[str, int] = {}
         #: True if runs were declined while this controller could not record the clash.
         self._has_unrecorded_clash = False
         self._scope = scope
@@ -40,6 +44,11 @@ class Divergence:
             state, stream, self._scope.peer, with_parent=with_parent
         ):
             self.differing.append(peer_position(stream, position))
+            writer = stream.origin.controller
+            if not with_parent and writer != state.controller and position.sequence > here[0]:
+                self._ahead.setdefault(writer, []).append(self.differing[-1])
+                if writer not in self._key_counts:
+                    self._key_counts[writer] = state.keys.key_count(writer)
 
     def note_ingested(self, streams: Iterable[StreamId]) -> None:
         """Looks at the streams of runs that the log has dealt with."""
@@ -63,9 +72,20 @@ class Divergence:
         keys, me = self._state.keys, self._state.controller
         return (
             self._is_due_from_child()
+            or self._has_new_upstream_key()
             or any(keys.knows(me, each) for each in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_clash)
         )
+
+    def _has_new_upstream_key(self) -> bool:
+        """Returns whether a key has become known that may prove events which only the child still holds."""
+        state = self._state
+        self._ahead = {
+            writer: positions
+            for writer, positions in self._ahead.items()
+            if any(each.sequence > state.received(each.stream) for each in positions)
+        }
+        return any(state.keys.key_count(each) > self._key_counts[each] for each in self._ahead)
 
     def _is_due_from_child(self) -> bool:
         """Tells whether a writer that was unknown is known now and is not below the child.

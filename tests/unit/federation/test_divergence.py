@@ -1,0 +1,36 @@
+"""When a session must compare positions again."""
+
+from __future__ import annotations
+
+import pytest
+
+from federation.sync.divergence import Divergence
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from souverix.internal.v1 import sync_pb2
+from tests.federation_fixture import ROOT, controller_below, root_controller
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_a_new_key_of_the_root_repeats_the_comparison_if_only_the_zone_has_its_events(
+    is_lost: bool,
+) -> None:
+    root = root_controller()
+    region = controller_below(root, "region-control", "region")
+    zone = controller_below(region, "zone-control", "zone")
+    root.rotate_key()
+    backup = root.state.next_offset
+    root.write_policy(ROOT, "v1")
+    zone.receive_from(root)
+    if is_lost:
+        root.set_back(backup)
+    scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, zone.name, "zone")
+    divergence = Divergence(scope)
+    for stream, held in zone.state.streams.items():
+        position = sync_pb2.StreamPosition(sequence=held.received, chain_hash=held.chain_hash)
+        divergence.note_position(stream, position)
+    assert not divergence.can_be_settled(tree_changed=False)
+
+    region.receive_from(root)
+
+    assert divergence.can_be_settled(tree_changed=False) == is_lost
