@@ -455,3 +455,14 @@ def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(st
     record = record_of(story.replica().state, Run(ROOT, ROOT, SIP.subject), ROOT)
     assert (record.silent_domains, total(record.waves, "deferred")) == (0, 0)
     AtRest(story).check()
+
+
+def test_a_repair_by_another_policy_delivers_what_fell_back_with_the_broken_component(
+    story: Story,
+) -> None:
+    """Only the policy of a failed step delivers its other components again."""
+    story.roll_out(SIP, {"sip.version": 2, "db.version": CRASHES})
+    assert story.running() == [1, 1, 1]
+    story.roll_out(TRIAL, {"db.version": 1}, priority=1)
+    assert not story.a.is_down
+    assert story.a.components["sip"].values[VERSION] == 2

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
 
+from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, Rendered, render
 from controller.fleet.assignment.record import (
     ON_TRACK,
@@ -270,7 +271,12 @@ class AssignedNode:
             names.update(each.name for each in last.components)
         for step in self.record.steps:
             if step.state in BROKEN:
-                unsettled.update(each.name for each in step.components)
+                group = {each.name for each in step.components}
+                unsettled |= group
+                # The same applies to another policy's step, if this one changes everything that it took down.
+                down = {name for name in group if is_down(self.report, name)}
+                if down and down <= self.differing(policy, revision):
+                    names |= group
         expected = self.expected(self.render_with(policy, revision), sorted(names))
         return [each for each in expected if each.name in unsettled or not self.runs(each)]
 
