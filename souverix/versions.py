@@ -131,7 +131,7 @@ def why_irreversible(
     for version, reason in sorted(irreversible.items()):
         is_reached = version_difference(version, running) is None or precedes(version, running)
         if is_reached and precedes(wanted, version):
-            return f"there is no way back from {version}: {reason}"
+            return f"cannot roll back from version {version}: {reason}"
     return ""
 
 

@@ -104,7 +104,7 @@ def _overriding(
     for other in reversed(stronger):
         if other.source != contribution.source and any(
             each in around or any(each[:length] in whole for length in range(len(each)))
-            for each in other.keys()  # noqa: SIM118
+            for each in other.key_paths()
         ):
             return other
     return None

@@ -421,7 +421,7 @@ class _Outcome:
             merged = getattr(field.holder_in(effective.desired), field.name)
             if own is contributions[-1] or own.value == merged:
                 continue
-            for keys in own.keys():  # noqa: SIM118
+            for keys in own.key_paths():
                 if not keys or value_at(merged, keys) != value_at(own.value, keys):
                     sources: set[str] = {
                         each.source for each in self._deciding(field, keys).values()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -25,7 +25,7 @@ from controller.fleet.rollout.strategy import Limits, limits_of
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
-from souverix.internal.v1.assignment_pb2 import StepComponent
+from souverix.internal.v1.assignment_pb2 import StepComponent, StepState
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 
 #: The maximum length of a node's own explanation in a step's reason.
@@ -137,7 +137,7 @@ class _Follower:
         if not (observation and transition):
             return
         self._is_changed = True
-        step.state = transition.to.value  # type: ignore[assignment]
+        step.state = cast("StepState", transition.to.value)
         step.reason = observation.value
         set_time(step.update_time, self._now_ms)
         if transition.to is State.SUCCEEDED:

@@ -103,7 +103,7 @@ class Contribution(NamedTuple):
     #: Whether `value` is a patch for the document of the weaker sources.
     merges: bool = False
 
-    def keys(self) -> list[Keys]:
+    def key_paths(self) -> list[Keys]:
         """Returns the document keys that this sets. The empty path stands for the whole field."""
         return list(leaves(self.value)) if self.merges else [()]
 

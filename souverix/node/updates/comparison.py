@@ -135,7 +135,7 @@ def why_no_way_back(update: Update) -> str:
     if update.target.is_removal:
         return "the node does not take a removal back"
     if update.no_way_back:
-        return f"there is no way back from {update.target.version}: {update.no_way_back}"
+        return f"cannot roll back from version {update.target.version}: {update.no_way_back}"
     only_configures = update.is_first_config and not update.target.version
     return "there was nothing before it" if update.previous.is_empty and not only_configures else ""
 

@@ -131,7 +131,7 @@ def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
     node.reach(State.SOAKING, State.ROLLED_BACK)
     node.kill()
     node.reach(State.STUCK, State.ROLLED_BACK)
-    assert node.reason().endswith("there is no way back from 2: it migrates the data")
+    assert node.reason().endswith("cannot roll back from version 2: it migrates the data")
     assert "app 1" not in node.restarts
 
 
@@ -196,6 +196,6 @@ def test_a_downgrade_of_the_machine_image_waits_until_its_mark_is_cleared(tmp_pa
     node.run_for(40)
 
     assert (node.states(), node.restarts) == ([State.FAILED], [])
-    assert node.reason() == "there is no way back from 1: new schema"
+    assert node.reason() == "cannot roll back from version 1: new schema"
     node.want(replace(older, config="{}"))
     node.reach(State.SOAKING, State.FAILED)
