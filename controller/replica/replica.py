@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -115,8 +114,6 @@ class Replica:
         )
         self._replays_from_start = known_invalidations is not None
         self.changes = Changes()
-        #: Called on the leader when a sync session has started, caught up or ended. A short outage causes no commit.
-        self.session_listeners: list[Callable[[], None]] = []
         #: The clock that decides when something has expired for good.
         self.steady_clock = SteadyClock()
         #: None: the feature `advisories` is not installed.

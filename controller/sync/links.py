@@ -82,6 +82,8 @@ class Links:
         self.parent: SessionDriver | None = None
         self.children: dict[str, SessionDriver] = {}
         self.feeds = FeedExchange(self.children)
+        #: Called on the leader when a sync session has started, caught up or ended. A short outage causes no commit.
+        self.session_listeners: list[Callable[[], None]] = []
         self._history: dict[str, _PeerHistory] = {}
         #: By peer, the last session that exchanged events. Even after its end, it knows what the peer acknowledged.
         self._last_session: dict[str, Session] = {}

@@ -67,7 +67,7 @@ class PeerLinkRecorder:
         sessions = {peer: self._links.in_sync_since_s(peer) for peer in self._links.syncing()}
         if sessions != self._sessions:
             self._sessions = sessions
-            for listener in self._replica.session_listeners:
+            for listener in self._links.session_listeners:
                 listener()
 
     def _hops(self) -> Iterator[Hop]:

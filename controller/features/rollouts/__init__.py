@@ -23,7 +23,7 @@ def install(host: Host) -> None:
         rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
     )
     host.serve(job_pb2, JobMethods(replica))
-    host.run_on_leader(RolloutReconciler(replica))
+    host.run_on_leader(RolloutReconciler(replica, host.links))
     host.run_on_leader(ContentAhead(replica, host.node_links.link_manager, host.payloads))
     host.add_gauges(partial(rollout_gauges, replica.state))
     columns = replica.nodes.columns

@@ -32,6 +32,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.reconciler import Outcome, PendingWrite, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.links import Links
 from federation.events import aspects
 from federation.events.identifiers import Key, Origin
 from federation.state.state import Applied
@@ -77,14 +78,14 @@ class RolloutReconciler(Reconciler[Run | str]):
     pause_s = 0.5
     needs_recovery = True
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
         self._engine = Engine(self.state, self.me, replica.nodes)
         self._unreachable: dict[str, list[str]] = {}
         #: The nodes whose assignment a report can change, each with its domain and its outline.
         self._followed: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
-        replica.session_listeners.append(partial(self.queue.add, _LINKS))
+        links.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
         """See `Reconciler.run`."""

@@ -20,6 +20,7 @@ from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import history_of
 from controller.fleet.rollout.controls import stopped_by_user
 from controller.fleet.rollout.runs import Run
+from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -141,7 +142,7 @@ async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start(controller)
-        draft = await RolloutReconciler(replica).reconcile(run)
+        draft = await RolloutReconciler(replica, Links()).reconcile(run)
     assert callable(draft)
     with patch.object(replica.state.authority, "is_decided_by", return_value=False):
         await replica.journal().submit(draft)
