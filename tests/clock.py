@@ -44,7 +44,10 @@ def virtual_clock(
         # time-machine reaches what monkeypatching cannot, such as `datetime.now`.
         patch.setattr(traveller, "time_ns", lambda: time.time_ns())
         patch.setattr(Clock, "installed", clock)
-        yield clock
+        try:
+            yield clock
+        finally:
+            clock.release_threads()
 
 
 class Clock:
@@ -129,6 +132,11 @@ class Clock:
         """Waits until no task can go on unless time passes or a socket has data. Work in threads has ended then."""
         self._idle_waiters.append(waiter := self._loop.create_future())
         await waiter
+
+    def release_threads(self) -> None:
+        """Stops holding back the results of running threads. Tasks that outlive the clock still wait for them."""
+        for work in self._in_threads:
+            work.add_done_callback(lambda _: self._deliver_thread_result())
 
     def _sleep(self, seconds: float) -> None:
         self.run(self.advance(seconds=seconds))

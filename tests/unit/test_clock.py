@@ -90,3 +90,13 @@ async def test_a_wrong_wall_clock_moves_no_other(clock: Clock) -> None:
     clock.set_wall_clock(ahead_s=DAY_S)
     moved = [round(now - then) for now, then in zip(readings_s(), before, strict=True)]
     assert moved == [0, 0, 0, DAY_S, DAY_S]
+
+
+def test_a_thread_that_outlives_the_clock_still_delivers_its_result() -> None:
+    release = threading.Event()
+    with asyncio.Runner() as runner:
+        with virtual_clock(runner.get_loop()):
+            result = runner.get_loop().run_in_executor(None, release.wait)
+        release.set()
+        runner.run(runner.get_loop().shutdown_default_executor())
+        assert result.result() is True
