@@ -68,6 +68,7 @@ class StreamComparison:
             for stream, last in outcome.there.items():
                 demand.streams.add(stream=stream_to_message(stream), sequence=last)
             self._send(sync_pb2.Frame(truncate=demand))
+        self._session.withhold(outcome.withheld)
         return not outcome.there
 
     async def take(self, frame: sync_pb2.Frame) -> None:

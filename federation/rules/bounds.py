@@ -136,6 +136,10 @@ class Bounds:
         """Returns up to which event a stream counts, or None if it has no limit."""
         if stream in self._contradicted:
             return Limit(0, b"", CHAIN_CONTRADICTED)
+        return self.revoked_end(stream, is_within)
+
+    def revoked_end(self, stream: StreamId, is_within: IsWithin) -> Limit | None:
+        """Returns where revocations end a stream, whichever version is held here, or None if it is not revoked."""
         sealed = self._sealed.get(stream.origin.controller)
         if sealed is None:
             return None

@@ -159,9 +159,12 @@ class Validity:
     def to_preload(self) -> KnownInvalidations:
         """Returns the invalidations to know beforehand in the next replay, if the state is not final.
 
-        If the facts changed, contradictions to them are searched again.
+        If the facts or the truncations changed, contradictions are searched again.
         """
-        same = self.discovered.facts == self.preloaded.facts
+        same = (
+            self.discovered.facts == self.preloaded.facts
+            and self.discovered.truncations == self.preloaded.truncations
+        )
         contradicted = self.discovered.contradicted if same else set()
         return KnownInvalidations(self.discovered.facts, contradicted, self.discovered.truncations)
 

@@ -36,6 +36,8 @@ class Acknowledgements:
         #: The control streams among them, by domain.
         self._acked_control: dict[str, set[StreamId]] = {}
         self.pending = PendingAcknowledgements(known=not keeps_values)
+        #: Revoked streams that are not sent, because they do not continue the peer's version.
+        self.withheld: set[StreamId] = set()
         self._rate = RateMeter()
         self._state = state
         self._domain = domain
@@ -85,6 +87,8 @@ class Acknowledgements:
     @property
     def all_acknowledged(self) -> bool:
         """Tells whether the peer has acknowledged everything sent, and nothing is held back."""
+        if any(map(self._is_unacknowledged, self.withheld)):
+            return False
         lanes = self._outbox.held_lanes
         if lanes and any(
             s.lane in lanes and self._is_unacknowledged(s) for s in self._state.streams

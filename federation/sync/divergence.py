@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.bounds import Limit
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.names import is_declined
-from federation.sync.fork_search import PeerPosition, is_compared, peer_position
+from federation.sync.fork_search import (
+    PeerPosition,
+    deciding_revocation,
+    is_compared,
+    peer_position,
+)
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
@@ -18,6 +25,8 @@ class Divergence:
     def __init__(self, scope: LinkScope) -> None:
         #: Positions that differ at the peer, of streams whose valid version this controller decides.
         self.differing: list[PeerPosition] = []
+        #: The other positions that differ, each with the revocation that was known when it arrived.
+        self._others: dict[StreamId, tuple[PeerPosition, Limit | None]] = {}
         #: Keys of this controller that are not known yet, but signed events that the peer returned.
         self.awaited_keys: set[str] = set()
         #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
@@ -40,15 +49,22 @@ class Divergence:
         is_known = bool(state.keys.domains_of(stream.origin.controller))
         if not with_parent and position.sequence > state.received(stream) and not is_known:
             self._unknown_writers.add(stream)
-        if (position.sequence, position.chain_hash) != here and is_compared(
-            state, stream, self._scope.peer, with_parent=with_parent
-        ):
+        if (position.sequence, position.chain_hash) == here:
+            return
+        if is_compared(state, stream, self._scope.peer, with_parent=with_parent):
             self.differing.append(peer_position(stream, position))
             writer = stream.origin.controller
             if not with_parent and writer != state.controller and position.sequence > here[0]:
                 self._ahead.setdefault(writer, []).append(self.differing[-1])
                 if writer not in self._key_counts:
                     self._key_counts[writer] = state.keys.key_count(writer)
+        elif state.received(stream) and not self._is_kept_below(stream):
+            self._others[stream] = peer_position(stream, position), self._revocation(stream)
+
+    @property
+    def to_compare(self) -> list[PeerPosition]:
+        """The differing positions on which this controller or a revocation decides."""
+        return [*self.differing, *(position for position, end in self._others.values() if end)]
 
     def note_ingested(self, streams: Iterable[StreamId]) -> None:
         """Looks at the streams of runs that the log has dealt with."""
@@ -75,6 +91,24 @@ class Divergence:
             or self._has_new_upstream_key()
             or any(keys.knows(me, each) for each in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_clash)
+            or (tree_changed and self._has_new_revocation())
+        )
+
+    def _has_new_revocation(self) -> bool:
+        """Returns whether a new revocation names a version that this log lacks and the peer may have withheld."""
+        state = self._state
+        return any(
+            state.received(stream) < end.last or stream in state.validity.discovered.contradicted
+            for stream, (position, known) in self._others.items()
+            if (end := self._revocation(stream)) and end != known and end.last <= position.sequence
+        )
+
+    def _revocation(self, stream: StreamId) -> Limit | None:
+        return deciding_revocation(self._state, stream, self._scope.peer)
+
+    def _is_kept_below(self, stream: StreamId) -> bool:
+        return stream.lane is Lane.TELEMETRY and bool(
+            restricting_domain(self._state, OBSERVATIONS, stream.domain, self._scope.own_domain)
         )
 
     def _has_new_upstream_key(self) -> bool:

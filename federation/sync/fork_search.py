@@ -15,10 +15,11 @@ from federation.errors import PeerError
 from federation.events.chain import REMOVED, chain_start, extend, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
+from federation.rules.bounds import Limit
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.stream_index import StreamIndex
 from federation.state.state import State
-from federation.writes.receipt import beyond
+from federation.writes.receipt import beyond, check_shape
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 T = TypeVar("T")
@@ -68,6 +69,8 @@ class ForkResult:
     adopted_offset: int | None = None
     #: Streams that the peer must truncate, with the last event to keep.
     there: dict[StreamId, int] = field(default_factory=dict)
+    #: Revoked streams that must not be sent, because they do not continue the peer's version.
+    withheld: set[StreamId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -203,6 +206,13 @@ def is_compared(state: State, stream: StreamId, peer: str, *, with_parent: bool)
     return bool(served) and is_below == with_parent
 
 
+def deciding_revocation(state: State, stream: StreamId, peer: str) -> Limit | None:
+    """Returns the end of a stream's valid version if it is revoked and neither side of the link wrote it."""
+    if stream.origin.controller in (state.controller, peer):
+        return None
+    return state.validity.bounds.revoked_end(stream, state.authority.is_within)
+
+
 def compare(
     state: State,
     incarnation: int,
@@ -211,7 +221,7 @@ def compare(
     *,
     with_parent: bool,
 ) -> Searching[ForkResult]:
-    """Compares the peer's positions for the streams on which this side decides (see `is_compared`).
+    """Compares the peer's positions for the streams on which this side (`is_compared`) or a revocation decides.
 
     A parent's version is valid. A child's version is adopted once, because it may be the only copy of events that were
     lost here. If another version follows, this controller's own events in it are appended again. A child must prove
@@ -224,9 +234,13 @@ def compare(
     """
     result = ForkResult()
     diverged = []
+    revoked: dict[PeerPosition, Limit] = {}
     for position in positions:
-        is_common = yield from holds(state, position)
-        if not is_common:
+        if (yield from holds(state, position)):
+            continue
+        if (limit := deciding_revocation(state, position.stream, peer)) is not None:
+            revoked[position] = limit
+        else:
             diverged.append(position)
     #: The child's positions that a replaced key has sealed, with that key.
     old_keys: dict[PeerPosition, str] = {}
@@ -289,7 +303,71 @@ def compare(
             versions.append((stream, last, sequence))
     result.here = {stream: last for stream, last, _ in versions}
     result.adopted_offset = yield from _adopt(state, versions, with_parent=with_parent)
+    for position, limit in revoked.items():
+        yield from _compare_revoked(state, position, limit, result)
     return result
+
+
+def _compare_revoked(
+    state: State, position: PeerPosition, end: Limit, result: ForkResult
+) -> Searching[None]:
+    """Adopts the peer's version of a revoked stream if the revocation names it, and records that in `result`."""
+    stream, received = position.stream, state.received(position.stream)
+    if position.sequence <= received and not (yield from holds(state, position)):
+        result.withheld.add(stream)
+    if not received or not end.chain_hash or position.sequence < end.last:
+        return
+    if (yield from holds(state, PeerPosition(stream, end.last, end.chain_hash))):
+        return
+    common = (yield from _find_forks(state, [stream]))[stream]
+    # Check the whole version first, so that a wrong one neither grows the log nor ends the session.
+    if common == received or not (yield from _fetch_revoked(state, stream, common, end)):
+        return
+    if not (yield from _fetch_revoked(state, stream, common, end, adopt_into=result)):
+        raise PeerError(f"the peer changed its version of {stream} during the comparison")
+    result.here[stream] = common
+
+
+def _fetch_revoked(
+    state: State, stream: StreamId, after: int, end: Limit, adopt_into: ForkResult | None = None
+) -> Searching[bool]:
+    """Returns whether the peer's events after a common one hash to the end that the revocation names.
+
+    A revoked key's seal proves nothing, so a version with removed events never qualifies.
+    """
+    chain_hash = yield from chain_hash_at(state, stream, after)
+    while chain_hash and after < end.last:
+        run = yield from _run_after(stream, after)
+        is_key_known = state.keys.knows(stream.origin.controller, run.seal.key_id)
+        if (
+            REMOVED in run.events
+            or not _continues(run, stream, after, chain_hash)
+            or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
+        ):
+            return False
+        check_shape(stream, run)
+        if adopt_into is not None:
+            offset = yield run
+            if not isinstance(offset, int):
+                return False
+            if adopt_into.adopted_offset is None:
+                adopt_into.adopted_offset = offset
+        after, chain_hash = run.seal.sequence, extend(chain_hash, run.events[: end.last - after])
+    return chain_hash == end.chain_hash
+
+
+def _run_after(stream: StreamId, sequence: int) -> Searching[event_pb2.Run]:
+    after = sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)
+    shown = yield sync_pb2.ShowRun(after=after)
+    return shown.run if isinstance(shown, sync_pb2.RunShown) else event_pb2.Run()
+
+
+def _continues(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
+    return (
+        run.stream == stream_to_message(stream)
+        and run.first_sequence == sequence + 1
+        and matches_seal(chain_hash, run)
+    )
 
 
 def _is_superseded(state: State, position: PeerPosition, key_id: str) -> bool:
@@ -312,18 +390,12 @@ def _adopt(
     for stream, last, end in versions:
         chain_hash = yield from chain_hash_at(state, stream, last)
         while last < end:
-            query = sync_pb2.ShowRun()
-            query.after.stream.CopyFrom(stream_to_message(stream))
-            query.after.sequence = last
-            shown = yield query
-            run = shown.run if isinstance(shown, sync_pb2.RunShown) else event_pb2.Run()
+            run = yield from _run_after(stream, last)
             if with_parent and not state.keys.knows(stream.origin.controller, run.seal.key_id):
                 break
-            if (
-                run.stream != query.after.stream
-                or run.first_sequence != last + 1
-                or not matches_seal(chain_hash or b"", run)
-                or not state.keys.is_seal_valid(stream, run.seal)
+            if not (
+                _continues(run, stream, last, chain_hash or b"")
+                and state.keys.is_seal_valid(stream, run.seal)
             ):
                 raise PeerError(f"the peer sent no valid run after event {last} of {stream}")
             offset = yield run

@@ -190,7 +190,7 @@ class Session:
         if self.phase is not Phase.SYNCING:
             return []
         if self._divergence.can_be_settled(tree_changed=tree_changed):
-            message = "new keys or domains are known; reconnecting to compare positions again"
+            message = "new keys, domains or revocations are known; reconnecting to compare positions again"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
             self._outbox.reposition()
@@ -222,6 +222,10 @@ class Session:
     def await_key(self, key_id: str) -> None:
         """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
         self._divergence.awaited_keys.add(key_id)
+
+    def withhold(self, streams: Iterable[StreamId]) -> None:
+        """Excludes the streams in `ForkResult.withheld` from sending. Call it before `compared`."""
+        self._acknowledgements.withheld.update(streams)
 
     def shares(self, domain: str) -> bool:
         """Tells whether the data of a domain travels on this link."""
@@ -387,9 +391,9 @@ class Session:
         if not have.last:
             return []
         self._transition(Step.POSITIONED)
-        if self._divergence.differing:
+        if positions := self._divergence.to_compare:
             self._buffered_frames = []
-            return [Compare(self._divergence.differing)]
+            return [Compare(positions)]
         return self._start_streaming(now_ms)
 
     def _start_streaming(self, now_ms: int) -> list[Effect]:
@@ -436,6 +440,8 @@ class Session:
 
     def _is_sent_now(self, stream: StreamId) -> bool:
         """The other lanes of a new domain wait until the parent has taken its declaration: it may decline it."""
+        if stream in self._acknowledgements.withheld:
+            return False
         return self.scope.is_sent(stream) and (
             self.peer_role is PeerRole.CHILD
             or stream.lane is Lane.CONTROL

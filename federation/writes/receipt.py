@@ -182,7 +182,7 @@ def _check_other_version(
         # A controller whose log was set back to the beginning does not know its own domain either.
         is_genuine = not own or is_above or writer in (state.controller, peer)
     if is_genuine and writer not in (state.controller, peer) and state.limit(stream) is not None:
-        # Only its writer compares a revoked stream (`fork_search.is_compared`), so reconnecting would not help.
+        # Neither side may hold the version that the revocation names, so reconnecting could repeat forever.
         return RunDecision(Receipt.QUARANTINED, run, _end_reason(stream, run, state) or reason)
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 

@@ -351,6 +351,7 @@ class Endpoint:
                 demand.streams.add(stream=stream_to_message(stream), sequence=last)
             self._perform([Send(sync_pb2.Frame(truncate=demand))])
         else:
+            self.session.withhold(outcome.withheld)
             self._perform(self.session.compared(self._now(), self._clock()))
             self._announce_in_sync()
 

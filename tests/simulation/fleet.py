@@ -182,8 +182,8 @@ class Controller:
         """At the root: records the latest timestamp that a correct clock could have had when a run arrived (I7)."""
         if self.parent is not None:
             return
-        bound = max(built.commit.clock, stamp_of(built.commit.time_ms + MAX_AHEAD_MS))
-        for run in built.commit.runs:
+        for run, commit in self.log.runs_added_by(built.commit):
+            bound = max(commit.clock, stamp_of(commit.time_ms + MAX_AHEAD_MS))
             stream = stream_from_message(run.stream)
             if stream.origin.controller != self.name:
                 self.fleet.history.note_received_at_root(stream, run, bound)

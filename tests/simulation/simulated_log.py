@@ -47,7 +47,7 @@ class SimulatedLog:
             )
         self.commits.append(built.commit)
         self.data.append(built.data)
-        for run in built.commit.runs:
+        for run, _ in self.runs_added_by(built.commit):
             stream = stream_from_message(run.stream)
             self.durable[stream] = max(run.seal.sequence, self.durable.get(stream, 0))
         return True
@@ -67,6 +67,19 @@ class SimulatedLog:
         """Restores an earlier copy. The record of durable events is not changed."""
         self.commits[:], self.data[:] = copy
         self.token += 1
+
+    def runs_added_by(
+        self, commit: event_pb2.Commit
+    ) -> list[tuple[event_pb2.Run, event_pb2.Commit]]:
+        """Returns a commit's runs and those that its truncations adopt, each with the commit in which it arrived."""
+        return [(run, commit) for run in commit.runs] + [
+            (adopted.run, earlier)
+            for truncation in commit.repair.truncations
+            if truncation.HasField("adopted_offset")
+            for earlier in self.commits[truncation.adopted_offset : commit.offset]
+            for adopted in earlier.repair.adopted
+            if adopted.peer == commit.repair.peer and adopted.run.stream == truncation.stream
+        ]
 
     def _is_fenced(self, token: int) -> bool:
         return token != self.token

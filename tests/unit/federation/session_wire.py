@@ -126,7 +126,8 @@ class Side:
             self.carry_out([Send(sync_pb2.Frame(show_run=outcome))])
         elif isinstance(outcome, event_pb2.Run):
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
-        elif outcome == fork_search.ForkResult():
+        elif outcome == fork_search.ForkResult(withheld=outcome.withheld):
+            self.session.withhold(outcome.withheld)
             self.carry_out(self.session.compared(self.now_ms, self.clock))
         else:
             self.comparison = outcome

@@ -170,7 +170,7 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
 
 
 def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
-    """A gap would close the link again after every reconnect, because relays do not compare revoked streams."""
+    """A gap would close the link again after every reconnect, if neither side holds the valid version."""
     stream = stream_of(tree.zone)
     tree.zone.write_policy(ZONE, "v1")
     tree.region.receive_from(tree.zone)

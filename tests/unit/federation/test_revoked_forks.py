@@ -1,0 +1,75 @@
+"""A revocation decides which version of a forked stream is valid."""
+
+from __future__ import annotations
+
+import pytest
+
+from federation.events.chain import REMOVED, seal
+from federation.sync.fork_search import ForkResult, PeerPosition, compare
+from federation.writes.receipt import Receipt
+from federation.writes.repair import truncate
+from souverix.internal.v1 import event_pb2, sync_pb2
+from tests.federation_fixture import read_on
+from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, version
+from tests.unit.federation.session_wire import connected
+
+
+def forked(lost_writes: int) -> Tree:
+    """Returns a tree whose zone was rolled back with its region, and then wrote `new1` and `new2`."""
+    tree = Tree()
+    zone_end, region_end = len(tree.zone.commits), len(tree.region.commits)
+    for number in range(1, lost_writes + 1):
+        tree.zone.write_policy(ZONE, f"old{number}")
+    tree.region.receive_from(tree.zone)
+    tree.root.receive_from(tree.region)
+    tree.zone.set_back(zone_end)
+    tree.region.set_back(region_end)
+    tree.zone.write_policy(ZONE, "new1")
+    tree.zone.write_policy(ZONE, "new2")
+    tree.region.receive_from(tree.zone)
+    return tree
+
+
+@pytest.mark.parametrize("lost_writes", [1, 2, 3])
+def test_the_root_adopts_the_version_that_the_revocation_names(lost_writes: int) -> None:
+    tree = forked(lost_writes)
+    tree.region.expel(tree.zone.name)
+    _, above = connected(tree.region, tree.root)
+    assert set(above.receipts) == {Receipt.TAKEN}
+    assert above.closed or above.session.scope.state.validity.needs_rebuild
+
+    below, above = connected(tree.region, tree.root)
+    found = above.comparison
+    assert below.comparison is None
+    assert found is not None
+    tree.root.submit(lambda p: truncate(p, found.here, tree.region.name, found.adopted_offset))
+
+    assert not above.session.scope.state.validity.to_preload().contradicted
+    assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
+    assert version(tree.root.state) == "new2"
+    assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]
+
+
+@pytest.mark.parametrize("hides_events", [False, True])
+def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> None:
+    tree = forked(1)
+    stream, named = stream_of(tree.zone), bytes(32)
+    tree.root.expel(tree.zone.name, {stream: (2, named)})
+    first, second = runs_of(tree.zone)
+    run = event_pb2.Run(
+        stream=first.stream,
+        first_sequence=1,
+        events=[*first.events, *second.events],
+        seal=second.seal,
+    )
+    if hides_events:
+        run.events[1] = REMOVED
+        run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
+
+    search = compare(
+        tree.root.state, 1, tree.region.name, [PeerPosition(stream, 2, named)], with_parent=False
+    )
+    read_on(search, tree.root.read)
+    read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
+
+    assert read_on(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
