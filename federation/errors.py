@@ -63,13 +63,13 @@ class WrongState(CallerError):
 class KeyNotInForce(WrongState):
     """The controller's signing key may sign nothing now."""
 
-    reason = "SIGNING_KEY_NOT_IN_FORCE"
+    reason = "SIGNING_KEY_NOT_ACTIVE"
 
 
 class AutonomyLacking(WrongState):
     """The controller is cut off from its parent, and may not decide this alone."""
 
-    reason = "AUTONOMY_LACKING"
+    reason = "AUTONOMY_INSUFFICIENT"
 
 
 class InRecoveryMode(WrongState):
@@ -87,7 +87,7 @@ class NotVerified(WrongState):
 class AboveSeverityLimit(WrongState):
     """A release has a vulnerability above the limit of the domain. Take another release, or create an exemption."""
 
-    reason = "ABOVE_SEVERITY_LIMIT"
+    reason = "SEVERITY_LIMIT_EXCEEDED"
 
 
 class AuthorityError(FederationError):
@@ -99,7 +99,7 @@ class AuthorityError(FederationError):
 class OutOfReach(AuthorityError):
     """The domain is neither the controller's own domain nor in its subtree."""
 
-    reason = "DOMAIN_OUT_OF_REACH"
+    reason = "DOMAIN_OUT_OF_SCOPE"
 
 
 class PeerError(FederationError):

@@ -114,7 +114,7 @@ def why_irreversible(
     irreversible: Mapping[str, str],
     replaced: Iterable[tuple[str, str]] = (),
 ) -> str:
-    """Returns why a change from `running` to `wanted` would cross a `noWayBack` release, or an empty string.
+    """Returns why a change from `running` to `wanted` would cross an irreversible release, or an empty string.
 
     `irreversible` maps each such version to its reason. A change crosses one if wanted < version <= running.
     `replaced` holds the previous and the new version of the component's recent updates. It orders versions that

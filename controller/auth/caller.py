@@ -16,9 +16,9 @@ MAX_JUSTIFICATION_CHARS: Final = 1024
 
 #: What a client can declare itself to be. The ways of controllers are not among them.
 CLIENTS: Final = {
-    "api": audit_pb2.AUDIT_WAY_API,
-    "command-line": audit_pb2.AUDIT_WAY_DECLARED_COMMAND_LINE,
-    "console": audit_pb2.AUDIT_WAY_DECLARED_CONSOLE,
+    "api": audit_pb2.AUDIT_ORIGIN_API,
+    "command-line": audit_pb2.AUDIT_ORIGIN_DECLARED_COMMAND_LINE,
+    "console": audit_pb2.AUDIT_ORIGIN_DECLARED_CONSOLE,
 }
 
 
@@ -53,7 +53,7 @@ class Caller(NamedTuple):
             source=self.source,
             issued_by=self.issued_by,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            way=CLIENTS.get(self.client),
+            origin=CLIENTS.get(self.client),
             **fields,
         )
         if self.via:

@@ -142,9 +142,9 @@ class CertificateAuthenticator:
         if token_presented(context):
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
-                "TOKEN_NOT_TAKEN",
+                "TOKEN_NOT_ACCEPTED",
                 "this listener accepts only certificates; send tokens to the controller's "
-                "listen.people_address",
+                "listen.user_address",
             )
         presented = context.auth_context().get(_LEAF)
         if not presented:

@@ -69,7 +69,7 @@ class PeopleAuthenticator:
         if client.identity.kind is not Kind.USER:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
-                TokenReason.NAMES_NOBODY.value,
+                TokenReason.IDENTITY_MISSING.value,
                 f"the token is of {client.principal}, and only users may present tokens",
             )
         return replace(client, not_after=min(client.not_after, not_after))

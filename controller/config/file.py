@@ -144,29 +144,29 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
         files = (tls.certificate, tls.key, tls.roots)
         if any(files) != all(files) or (any(files) and tls.directory):
             yield "tls names either directory, or certificate, key and roots"
-    elif config.authority is not None:
-        yield "[authority] issues certificates, but TLS is not configured: add [tls]"
+    elif config.ca is not None:
+        yield "[ca] issues certificates, but TLS is not configured: add [tls]"
 
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
     listen, oidc = config.listen, config.access.oidc
-    if config.authority is not None and config.authority.key:
+    if config.ca is not None and config.ca.key:
         try:
-            KeyUri.for_service(config.authority.key)
+            KeyUri.for_service(config.ca.key)
         except KeyUnreadable as error:
-            yield f"authority.key: {error}"
-    if listen.enrollment_address and config.authority is None:
-        yield "listen.enrollment_address requires [authority], which issues the certificates"
-    if oidc is not None and not listen.people_address:
-        yield "[access.oidc] needs listen.people_address, which accepts its tokens"
+            yield f"ca.key: {error}"
+    if listen.enrollment_address and config.ca is None:
+        yield "listen.enrollment_address requires [ca], which issues the certificates"
+    if oidc is not None and not listen.user_address:
+        yield "[access.oidc] needs listen.user_address, which accepts its tokens"
     if oidc is not None and oidc.jwks is None and not is_private_url(oidc.issuer):
         yield "access.oidc.issuer is no URL https://…, where keys are fetched: correct it, or set access.oidc.jwks"
-    if listen.people_address and config.tls is None:
-        yield "listen.people_address accepts tokens only over TLS: add [tls]"
+    if listen.user_address and config.tls is None:
+        yield "listen.user_address accepts tokens only over TLS: add [tls]"
     yield from shared_ports(listeners_of(config))
     for name, address in (
         ("listen.address", listen.address),
-        ("listen.people_address", listen.people_address),
+        ("listen.user_address", listen.user_address),
         ("listen.enrollment_address", listen.enrollment_address),
         *(("parent.addresses", a) for a in (config.parent.addresses if config.parent else ())),
     ):

@@ -74,7 +74,7 @@ def _after(config: ControllerConfig, move: PastMove) -> ControllerConfig:
         )
         return replace(section, domains=tuple(domains))
 
-    authority = config.authority
+    authority = config.ca
     return replace(
         config,
         controller=replace(config.controller, id=move.controller, domain=move.domain),
@@ -82,7 +82,7 @@ def _after(config: ControllerConfig, move: PastMove) -> ControllerConfig:
         log=replace(config.log, prefix=f"{config.log.prefix}/successors/{move.domain}"),
         # Certificate and authority are in the key store from now on.
         tls=config.tls and TlsSection(),
-        authority=authority and replace(authority, directory="", passphrase_file=""),
+        ca=authority and replace(authority, directory="", passphrase_file=""),
         history=renamed(config.history),
         connectivity=renamed(config.connectivity),
         lifecycle=renamed(config.lifecycle),

@@ -34,7 +34,7 @@ class NamedFile(NamedTuple):
 
 def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
     """Yields all files that a configuration names, and those of the key store, whether they exist or not."""
-    trust, access, authority = config.trust, config.log.access, config.authority
+    trust, access, authority = config.trust, config.log.access, config.ca
     keys = config.controller.data_dir / KEY_DIRECTORY
     named: list[tuple[str, str | Path | None, bool]] = [
         ("keys.shared", keys / SHARED_KEYS_FILE, True),
@@ -63,10 +63,10 @@ def named_files(config: ControllerConfig) -> Iterator[NamedFile]:
     if authority is not None and authority.directory:
         directory = Path(authority.directory)
         named += [
-            ("authority.key", directory / AUTHORITY_KEY_FILE, True),
-            ("authority.certificates", directory / AUTHORITY_FILE, False),
-            ("authority.roots", directory / ROOTS_FILE, False),
-            ("authority.passphrase_file", authority.passphrase_file, True),
+            ("ca.key", directory / AUTHORITY_KEY_FILE, True),
+            ("ca.certificates", directory / AUTHORITY_FILE, False),
+            ("ca.roots", directory / ROOTS_FILE, False),
+            ("ca.passphrase_file", authority.passphrase_file, True),
         ]
     if config.access.oidc is not None:
         named.append(("access.oidc.jwks", config.access.oidc.jwks, False))

@@ -71,7 +71,7 @@ class ListenSection:
     #: Listener for agents, clients and other controllers.
     address: Address = "127.0.0.1:7400"
     #: Listener for users with tokens: TLS, without client certificates. Empty: no such listener.
-    people_address: Address = ""
+    user_address: Address = ""
     #: Listener for channelz. Empty: no such listener.
     admin_address: LoopbackAddress = ""
     #: Plain HTTP listener for the health checks `/livez`, `/readyz` and `/leader`. Empty: no such listener.
@@ -185,7 +185,7 @@ class TlsSection:
 
 
 @dataclass(frozen=True, slots=True)
-class AuthoritySection:
+class CaSection:
     """The certificate authority of the own domain, if this controller issues certificates for it."""
 
     #: Directory with ca-key.pem, ca.pem and roots.pem, as created by `souverixctl pki issue-ca`. An authority in
@@ -197,10 +197,12 @@ class AuthoritySection:
     #: that is in a file there. Empty: the key stays where it is.
     key: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
-    machine_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
+    machine_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
     #: Lifetime of the certificates that the controller issues to itself, in hours. A certificate with a longer lifetime
     #: is renewed as if it had this one.
-    controller_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 168.0
+    controller_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = (
+        168.0
+    )
     #: How many days after its expiry a certificate can still be renewed at the enrollment listener. Someone who finds
     #: an old disk can do this, too, so it should not be longer than machines are offline.
     recovery_days: Annotated[float, above_zero(MAX_RECOVERY.days)] = 90.0
@@ -267,7 +269,7 @@ class BackupSection:
     #: Time between two backups, in hours. Each is a complete copy. It is restored on trial at once.
     interval_h: Annotated[float, above_zero(24 * 366)] = 24.0
     #: How many backups are kept. Older ones are deleted after a newer one was restored on trial.
-    kept: Annotated[int, at_least(1)] = 7
+    keep: Annotated[int, at_least(1)] = 7
     #: Public key of age (age1…), as `souverixctl backup new-key` prints it. Backups are encrypted for it, and only
     #: then have private keys and passwords. Keep its private key on another host. Empty: they are not encrypted.
     encrypt_to: str = ""
@@ -275,7 +277,7 @@ class BackupSection:
 
 @dataclass(frozen=True, slots=True)
 class OidcSection:
-    """The OpenID provider whose tokens are accepted at `listen.people_address`."""
+    """The OpenID provider whose tokens are accepted at `listen.user_address`."""
 
     #: Name of the provider in principals and groups, such as "corp" in oidc:alice@corp. Use the same at all
     #: controllers.
@@ -297,7 +299,7 @@ class OidcSection:
     clock_skew_s: Annotated[float, at_least(0, 300)] = 60.0
     #: Longest accepted lifetime of a token, in seconds. The default is a working day, because a token cannot be revoked
     #: before it expires.
-    max_life_s: Annotated[float, at_least(1, 7 * 24 * 3600)] = 12 * 3600.0
+    max_lifetime_s: Annotated[float, at_least(1, 7 * 24 * 3600)] = 12 * 3600.0
 
     @property
     def rules(self) -> TokenRules:
@@ -309,7 +311,7 @@ class OidcSection:
             name_claim=self.name_claim,
             groups_claim=self.groups_claim,
             clock_skew=timedelta(seconds=self.clock_skew_s),
-            max_life=timedelta(seconds=self.max_life_s),
+            max_life=timedelta(seconds=self.max_lifetime_s),
         )
 
 
@@ -383,7 +385,7 @@ class AttentionSection:
     """Grouping and weights of the attention queue."""
 
     #: More items of one kind in one domain are shown as a group, because they probably have a common cause.
-    group_above: Annotated[int, at_least(1)] = 20
+    group_threshold: Annotated[int, at_least(1)] = 20
     #: How long before its end a waiver is shown, so that somebody can fix the drift or extend the waiver.
     waiver_notice_s: float = rules.Limits().waiver_notice_s
     #: An item that nobody has handled in this time has twice the weight.
@@ -424,7 +426,7 @@ class ControllerConfig:
     #: Without this section, there is no TLS, and only loopback addresses are accepted.
     tls: TlsSection | None = None
     #: Without this section, this controller issues no certificates.
-    authority: AuthoritySection | None = None
+    ca: CaSection | None = None
     #: Only the root's controller has no parent.
     parent: ParentSection | None = None
     #: Without this section, the settings that the parent declared apply.

@@ -103,13 +103,13 @@ def _test_authority_key(
             with service.as_user():
                 key.check()
         except KeyUnavailable as error:
-            cure = "connect the PKCS#11 token, or correct its PIN or authority.key; issuing then goes on by itself"
+            cure = "connect the PKCS#11 token, or correct its PIN or ca.key; issuing then goes on by itself"
             yield finding(Outcome.FAILED, str(error), cure)
         else:
             yield finding(Outcome.OK, f"{key.uri.name} signs")
-    elif config.authority is not None and config.authority.key:
+    elif config.ca is not None and config.ca.key:
         cure = "restart the leader with this setting; if it stays so, `souverixctl get attention` says why"
-        yield finding(Outcome.WARNING, "it is still in a file, although authority.key is set", cure)
+        yield finding(Outcome.WARNING, "it is still in a file, although ca.key is set", cure)
 
 
 def _test_own_listener(

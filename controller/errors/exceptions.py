@@ -25,7 +25,7 @@ class AccessDenied(FederationError):
 class DataKept(AccessDenied):
     """A data policy forbids this data to leave its domain. The caller must ask from within the domain."""
 
-    reason = "DATA_KEPT"
+    reason = "DATA_RESTRICTED"
 
 
 class ServiceError(Exception):
@@ -62,16 +62,16 @@ class ContentNotCopied(ServiceError):
 class NoRoute(ServiceError):
     """No link leads towards the controller that must make the write. The write was not sent and not carried out."""
 
-    def __init__(self, master: str, no_way_from: str) -> None:
+    def __init__(self, master: str, unroutable_at: str) -> None:
         super().__init__(
             grpc.StatusCode.UNAVAILABLE,
             "LINK_DOWN",
-            f"{master} must make this write, and no link leads from {no_way_from} towards it now; nothing was "
+            f"{master} must make this write, and no link leads from {unroutable_at} towards it now; nothing was "
             "changed",
-            {"master_of_record": master, "no_way_from": no_way_from},
+            {"master_of_record": master, "unroutable_at": unroutable_at},
             retry_after_ms=1000,
         )
-        self.no_way_from = no_way_from
+        self.unroutable_at = unroutable_at
 
 
 class ForwardedStatus(Exception):

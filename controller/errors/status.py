@@ -93,7 +93,7 @@ def status_of(error: BaseException) -> status_pb2.Status:
         return _status(error.code, error.reason, str(error), {}, retry_ms)
     if isinstance(error, KeyUnavailable):
         message = f"no certificate can be issued now ({error}); nothing was changed, retry later"
-        return _status(Code.UNAVAILABLE, "AUTHORITY_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
+        return _status(Code.UNAVAILABLE, "CA_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
     if isinstance(error, SlowWatcher):
         return _status(Code.RESOURCE_EXHAUSTED, "SLOW_WATCHER", str(error), {})
     if isinstance(error, CommitTooLarge):

@@ -10,7 +10,7 @@ earlier restore cannot end the mode.
 
 Catching up with the parent is an exchange of facts, and therefore works the same over a link and with bundles:
 
-1. The restored controller writes its `LogSetBack` record.
+1. The restored controller writes its `LogRolledBack` record.
 2. The parent answers with a `CatchUpTarget`, as soon as it is not in recovery mode itself.
 3. The restored controller ends the record when it has applied its streams up to that target.
 
@@ -42,7 +42,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.domains import WriteEvent
 from federation.writes.proposal import Proposal, is_preempted
-from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogSetBack
+from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogRolledBack
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
 
@@ -78,7 +78,7 @@ def rejection(controller: str, action: str) -> InRecoveryMode:
     )
 
 
-def open_record(facts: Facts, domain: str) -> LogSetBack | None:
+def open_record(facts: Facts, domain: str) -> LogRolledBack | None:
     """Returns the record of the latest restore of a domain's controller, unless that recovery has ended."""
     record = set_back.latest_record(facts, domain)
     return record if record is not None and not record.HasField("end_time") else None
@@ -150,7 +150,7 @@ def record_restore(proposal: Proposal) -> None:
     if is_root and not any(controllers_below(tree, identity.domain)):
         record = _ended_record(proposal, replace_key=True)
     message = "the log was restored or replaced; events that peers hold will be refilled"
-    _write_record(proposal, record, "log.set_back", message)
+    _write_record(proposal, record, "log.rolled_back", message)
 
 
 def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None:
@@ -163,14 +163,14 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     write(*set_back.key_of(identity.domain, identity.controller), record)
 
 
-def _current_record(proposal: Proposal) -> LogSetBack:
+def _current_record(proposal: Proposal) -> LogRolledBack:
     identity = proposal.identity
     if set_back.is_unrecorded(proposal, identity):
         return set_back.record_of(proposal, identity.domain, identity.incarnation, proposal.wall_ms)
-    return set_back.latest_record(proposal, identity.domain) or LogSetBack()
+    return set_back.latest_record(proposal, identity.domain) or LogRolledBack()
 
 
-def _ended_record(proposal: Proposal, *, replace_key: bool) -> LogSetBack:
+def _ended_record(proposal: Proposal, *, replace_key: bool) -> LogRolledBack:
     record, domain = _current_record(proposal), proposal.identity.domain
     record.end_time.FromMilliseconds(proposal.wall_ms)
     record.reviewed_generation = _generation_before(proposal.state, domain, record)
@@ -180,14 +180,14 @@ def _ended_record(proposal: Proposal, *, replace_key: bool) -> LogSetBack:
     return record
 
 
-def _generation_before(state: State, domain: str, record: LogSetBack) -> int:
+def _generation_before(state: State, domain: str, record: LogRolledBack) -> int:
     """Returns the highest generation of the domain's keys that were published before a restore."""
     writes = state.siblings(published_key(domain))
     earlier = (each for each in writes if each.origin.incarnation < record.incarnation)
     return max((each.body().generation for each in earlier), default=0)
 
 
-def _write_record(proposal: Proposal, record: LogSetBack, action: str, message: str) -> None:
+def _write_record(proposal: Proposal, record: LogRolledBack, action: str, message: str) -> None:
     controller, domain = proposal.identity.controller, proposal.identity.domain
     entry = audit_pb2.AuditRecord(
         principal=f"controller:{controller}",
@@ -205,7 +205,7 @@ def _target_key(domain: str) -> Key[CatchUpTarget]:
     return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
 
 
-def _answers_to(state: State, domain: str, record: LogSetBack) -> list[CatchUpTarget]:
+def _answers_to(state: State, domain: str, record: LogRolledBack) -> list[CatchUpTarget]:
     targets = (write.body() for write in state.siblings(_target_key(domain)))
     restore = record.incarnation, record.time.ToMilliseconds()
     return [t for t in targets if (t.incarnation, t.time.ToMilliseconds()) == restore]
@@ -224,7 +224,7 @@ def _has_caught_up(state: State, domain: str) -> bool:
 
 def _unanswered_children(
     state: State, identity: Identity
-) -> Iterator[tuple[AuthorityRecord, LogSetBack]]:
+) -> Iterator[tuple[AuthorityRecord, LogRolledBack]]:
     """Yields the children to answer, least recently written to first, so that none can starve the others."""
     if is_recovering(state, identity):
         return
@@ -246,7 +246,7 @@ def _unanswered_children(
             yield tree.records[domain], record
 
 
-def _answer(proposal: Proposal, child: AuthorityRecord, record: LogSetBack) -> None:
+def _answer(proposal: Proposal, child: AuthorityRecord, record: LogRolledBack) -> None:
     state, key = proposal.state, _target_key(child.domain)
     # Replacing a value that the child wrote would inherit its context, which can have any size.
     own = tuple(each for each in state.siblings(key) if each.origin.controller == state.controller)
@@ -260,7 +260,7 @@ def _answer(proposal: Proposal, child: AuthorityRecord, record: LogSetBack) -> N
 
 
 def _target_for(
-    state: State, parent: Identity, child: AuthorityRecord, record: LogSetBack
+    state: State, parent: Identity, child: AuthorityRecord, record: LogRolledBack
 ) -> CatchUpTarget:
     """Returns the positions of the control streams that the parent sends to a child.
 

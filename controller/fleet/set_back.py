@@ -11,7 +11,7 @@ from copy import deepcopy
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.facts import Facts, authority_in, state_of
-from federation.events.aspects import LOG_SET_BACK
+from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Identity, Key, Lane
 from federation.rules.bounds import INCARNATIONS_PER_BLOCK
@@ -34,12 +34,12 @@ MAX_PAUSE_S = 60.0
 _LAST_SECOND = 253_402_300_799
 
 
-def key_of(domain: str, controller: str) -> Key[facts_pb2.LogSetBack]:
+def key_of(domain: str, controller: str) -> Key[facts_pb2.LogRolledBack]:
     """Returns the key of a controller's record."""
-    return Key(domain, f"controllers/{controller}", LOG_SET_BACK)
+    return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
-def latest_record(facts: Facts, domain: str) -> facts_pb2.LogSetBack | None:
+def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
     """Returns the record of the latest restore of a domain's controller, or None.
 
     A record that was refilled from a peer is concurrent with the current one. The incarnation decides between them,
@@ -88,9 +88,9 @@ def _last_restore(state: State, identity: Identity) -> int:
     return max((each for each in voided if each % INCARNATIONS_PER_BLOCK != 1), default=0)
 
 
-def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts_pb2.LogSetBack:
+def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts_pb2.LogRolledBack:
     """Returns the next record, for a domain's controller that continues under another incarnation."""
-    record = facts_pb2.LogSetBack(incarnation=incarnation)
+    record = facts_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
     if (previous := latest_record(facts, domain)) is not None:
@@ -102,7 +102,7 @@ def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts
     return record
 
 
-def pause_s(state: State, key: Key[facts_pb2.LogSetBack]) -> float:
+def pause_s(state: State, key: Key[facts_pb2.LogRolledBack]) -> float:
     """Returns the time to wait before the next incarnation, in seconds. So two copies that set each other back do this
     at most once a minute.
     """

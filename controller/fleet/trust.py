@@ -89,7 +89,9 @@ class DomainTrust:
         """Parses a fact. Leaves out certificates that are malformed, or name another domain."""
         withdrawn = {
             key_hash_of(certificate): Withdrawn(
-                certificate, optional_ms(each, "withdraw_time"), optional_ms(each, "stolen_time")
+                certificate,
+                optional_ms(each, "withdraw_time"),
+                optional_ms(each, "compromise_time"),
             )
             for each in fact.withdrawn[-MAX_WITHDRAWN:]
             for certificate in _parsed([each.certificate], fact.domain)
@@ -195,7 +197,7 @@ def audit_record(
     }
     return audit_pb2.AuditRecord(
         principal=principal,
-        action="certificate_authority.stated",
+        action="certificate_authority.published",
         resource=f"domains/{fact.domain}",
         source=source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,

@@ -29,7 +29,7 @@ from federation.events.aspects import (
     INVENTORY,
     LIFECYCLE,
     NODE_SPEC,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
     TPM_BINDING,
     TRUST_CHAIN,
 )
@@ -54,7 +54,7 @@ class Doubt(enum.Enum):
     AUTHORITY_REVOKED = 0.0, "an authority behind its certificate is revoked or withdrawn"
     ISOLATED = 0.0, "it is quarantined, decommissioned in an emergency, or retired"
     AGENT_REFUSED = 0.25, "a second agent, a wrong key or a changed backlog was refused in its name"
-    HARDWARE_DIFFERENT = 0.25, "it reports other hardware than expected"
+    HARDWARE_MISMATCH = 0.25, "it reports other hardware than expected"
     SERIAL_VANISHED = 0.25, "it has reported a serial number, and no longer does"
     SOFTWARE_UNVERIFIED = 0.25, "a component is not a verified release"
     ATTESTATION_INVALID = (
@@ -70,7 +70,7 @@ class Doubt(enum.Enum):
     HARDWARE_UNKNOWN = 0.75, "no serial number that it has reported is known here"
     NOT_CURRENT = 0.75, "it, or its controller, is not connected and in sync now"
     KEYS_IN_FILES = 0.75, "its keys are in files, in a domain that uses TPMs"
-    TPM_UNPROVED = 0.75, "no list, maker or person vouches for its TPM"
+    TPM_UNPROVED = 0.75, "no list, manufacturer or person vouches for its TPM"
     BOOT_UNPROVED = 0.9, "its TPM has not proved how it has booted"
 
     def __init__(self, limit: float, text: str) -> None:
@@ -82,7 +82,7 @@ class Doubt(enum.Enum):
 _NOTHING_KNOWN: Final = Doubt.NOT_ATTESTED.bit | Doubt.NOT_REPORTED.bit | Doubt.HARDWARE_UNKNOWN.bit
 
 _OF_HARDWARE: Final = {
-    supply_chain_pb2.HARDWARE_STATE_DIFFERENT: Doubt.HARDWARE_DIFFERENT.bit,
+    supply_chain_pb2.HARDWARE_STATE_DIFFERENT: Doubt.HARDWARE_MISMATCH.bit,
     supply_chain_pb2.HARDWARE_STATE_UNKNOWN: Doubt.HARDWARE_UNKNOWN.bit,
 }
 _OF_BOOT_LOG: Final = {
@@ -97,7 +97,7 @@ _OF_SOFTWARE: Final = {
 
 #: The aspects of a node that `trust_evidence` needs.
 TRUST_ASPECTS: Final = (
-    *(ATTESTATION, LIFECYCLE, TRUST_CHAIN, RETURN_INCIDENT),
+    *(ATTESTATION, LIFECYCLE, TRUST_CHAIN, RECONNECT_INCIDENT),
     *(NODE_SPEC, INVENTORY, ACTUAL_STATE, TPM_BINDING),
 )
 
@@ -115,7 +115,7 @@ class TrustEvidence(NamedTuple):
 
 def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
     """Returns the evidence about a node. `bodies` has those of `TRUST_ASPECTS` that were written."""
-    inventory, incident = bodies.get(INVENTORY), bodies.get(RETURN_INCIDENT)
+    inventory, incident = bodies.get(INVENTORY), bodies.get(RECONNECT_INCIDENT)
     doubts, old_ms = Doubt.HARDWARE_UNKNOWN.bit, 0
     if inventory is not None:
         spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
@@ -159,7 +159,7 @@ def _key_evidence(
     doubts = Doubt.BOOT_UNPROVED.bit
     if quote := quote_by(binding, bodies.get(ATTESTATION)):
         doubts = _OF_BOOT_LOG.get(quote.boot.log_state, doubts)
-        if quote.HasField("step_back"):
+        if quote.HasField("counter_regression"):
             return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts
     if evidence_now(facts, domain, subject.partition("/")[2], binding):
         return supply_chain_pb2.KEY_STORAGE_HARDWARE, doubts

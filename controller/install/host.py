@@ -93,7 +93,7 @@ enrollment_address = {enrollment_address}
 {log}
 # Its certificate and the authority of its domain are in data_dir/keys.
 [tls]
-[authority]
+[ca]
 {authority}
 # A node needs a certificate, and so a token or an admitted TPM.
 [agents]
@@ -142,7 +142,7 @@ installation_options = combined(
         default="/var/backups/souverix",
     ),
     log_options,
-    new_key_option("--authority-key", "the key of the domain's authority", for_service=True),
+    new_key_option("--ca-key", "the key of the domain's authority", for_service=True),
     option("--no-start", "Do not start the service."),
     option(
         "--wait SECONDS",
@@ -168,7 +168,7 @@ class Installation:
     no_start: bool
     wait_s: float
     log: LogOptions
-    authority_key: KeyUri | None = None
+    ca_key: KeyUri | None = None
 
     @classmethod
     def from_options(cls, domain: str, **options: Any) -> Self:
@@ -262,10 +262,10 @@ class Installation:
 
     def key_in_pkcs11(self) -> TlsKey | None:
         """Returns the authority's key, as the service will reach it. None if it shall be in a file."""
-        if self.authority_key is None:
+        if self.ca_key is None:
             return None
         with as_service():
-            return ensure_authority_key(self.authority_key)
+            return ensure_authority_key(self.ca_key)
 
     def write_keys(
         self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
@@ -308,7 +308,7 @@ class Installation:
             "backup_dir": self.backup_dir,
             "backup_key": backup_key,
         }
-        authority = f"key = {_toml(self.authority_key)}\n" if self.authority_key else ""
+        authority = f"key = {_toml(self.ca_key)}\n" if self.ca_key else ""
         text = _SETTINGS.format(
             domain=self.domain,
             authority=authority,

@@ -55,7 +55,7 @@ PASSPHRASE_BYTES = 24
     "File whose first line encrypts the root keys. Default: a new passphrase is written into --offline-dir.",
     type=click.File("rb"),
 )
-@new_key_option("--root-authority-key", "the key of the root of certificates")
+@new_key_option("--root-ca-key", "the key of the root of certificates")
 @new_key_option("--root-key", "the federation's Ed25519 root key")
 @installation_options
 def init_command(
@@ -64,7 +64,7 @@ def init_command(
     admin: str,
     offline_dir: Path,
     passphrase_file: BinaryIO | None,
-    root_authority_key: KeyUri | None,
+    root_ca_key: KeyUri | None,
     root_key: KeyUri | None,
     **options: Any,
 ) -> None:
@@ -84,9 +84,7 @@ def init_command(
         log = installation.preflight()
         now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
         root = new_root(
-            ensure_authority_key(root_authority_key, ask_pin)
-            if root_authority_key
-            else new_tls_key(),
+            ensure_authority_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(),
             trust_domain,
             domain,
             now,
@@ -104,7 +102,7 @@ def init_command(
             "root-key.pem": to_pem(signing_key, passphrase),
             "backup-key.txt": backup_identity,
         }
-        if passphrase_file is None and not (root_key and root_authority_key):
+        if passphrase_file is None and not (root_key and root_ca_key):
             offline["passphrase"] = passphrase + b"\n"
         root_pem = to_pem(root.key, passphrase)
 
@@ -127,7 +125,7 @@ def init_command(
         installation.write_settings(backup_key, log, {"trust": trust})
         click.echo(token.text)
         installation.finish()
-        roots = "the root keys or their URIs" if root_key or root_authority_key else "the root keys"
+        roots = "the root keys or their URIs" if root_key or root_ca_key else "the root keys"
         say(
             f"{offline_dir.absolute()} has {roots}, and the key that opens backups: move it offline"
         )

@@ -94,7 +94,7 @@ def join_command(
         if given.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
             if admins:
                 raise click.UsageError("a replica has the administrators of its controller")
-            if options["authority_key"]:
+            if options["ca_key"]:
                 raise click.UsageError("a replica has the authority's key of its controller")
             installation = Installation.from_options(given.domain, **options)
             join_as_replica(given, installation, member_port, request_out, answer)

@@ -69,7 +69,7 @@ from souverix.v1.trust_pb2 import TrustBundle
 
 #: Listeners that `Installation` has no option for. They keep their ports.
 _OTHER_LISTENERS = (
-    ("listen", "people_address"),
+    ("listen", "user_address"),
     ("listen", "health_address"),
     ("telemetry", "prometheus_address"),
 )
@@ -204,7 +204,7 @@ def check_origin(authority: Authority, files: dict[str, bytes], token: Token) ->
 
 
 def check_has_key(authority: Authority, files: dict[str, bytes], recipient: bytes) -> None:
-    """Raises `JoinRefused` unless the maker of an answer can use the authority's key. Anybody can write a URI."""
+    """Raises `JoinRefused` unless the manufacturer of an answer can use the authority's key. Anybody can write a URI."""
     if isinstance(authority.key, NamedKey) and not is_signed_by_tls_key(
         authority.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
     ):
@@ -259,7 +259,7 @@ def _settings(text: str, token: Token, installation: Installation, log: dict[str
         "log": log,
         # All of these are in the key store.
         "tls": dict.fromkeys(("directory", "certificate", "key", "roots")),
-        "authority": dict.fromkeys(("directory", "passphrase_file")),
+        "ca": dict.fromkeys(("directory", "passphrase_file")),
         "trust": {"signing_key": None},
     }
     if before.get("backup", {}).get("directory"):

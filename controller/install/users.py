@@ -43,11 +43,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         check_data_format(settings.controller.data_dir)
         credentials = read_credentials(settings)
         authority = KeyStore(settings.controller.data_dir).authority(now)
-        if (
-            authority is None
-            and settings.authority
-            and (files := configured_authority(settings.authority))
-        ):
+        if authority is None and settings.ca and (files := configured_authority(settings.ca)):
             authority = files.current(now)
         if authority is None or credentials is None:
             raise click.ClickException(

@@ -25,7 +25,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import Identity
 from souverix.v1 import attestation_pb2, audit_pb2, reconnect_pb2, supply_chain_pb2
-from souverix.v1.trust_pb2 import HeldTrust
+from souverix.v1.trust_pb2 import InstalledTrust
 
 
 def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
@@ -54,7 +54,7 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
         # The site has moved, and the revocations of its former domain were copied along.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.
-    start_s = pinned.certificate_line_time.seconds or pinned.time.seconds
+    start_s = pinned.certificate_lineage_start_time.seconds or pinned.time.seconds
     presented = (fingerprint, *pinned.certificate_renewed_from)
     if revocations.find((), identity.domain, identity.principal, start_s, presented) is not None:
         return False
@@ -109,7 +109,7 @@ def draft_pin(
         pin.certificate = details["certificate"] = certificate_owner.fingerprint
         pin.certificate_identity = str(certificate_owner.identity)
         pin.certificate_renewed_from.extend(certificate_owner.renewed_from)
-        pin.certificate_line_time.seconds = certificate_owner.began_s
+        pin.certificate_lineage_start_time.seconds = certificate_owner.began_s
     mark = proposal.mark()  # The same request may have created the node.
     proposal.write(domain, f"nodes/{node}", AGENT_KEY, pin, principal=controller)
     write_audit(
@@ -133,7 +133,11 @@ def _pinned(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | No
 
 
 def is_recorded(
-    facts: Facts, domain: str, node: str, certificate_owner: ClientIdentity, held: HeldTrust | None
+    facts: Facts,
+    domain: str,
+    node: str,
+    certificate_owner: ClientIdentity,
+    held: InstalledTrust | None,
 ) -> bool:
     """Returns whether a certificate, roots and authorities are the last recorded ones of the node's agent."""
     chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
@@ -152,7 +156,7 @@ def draft_trust_chain(
     node: str,
     certificate_owner: ClientIdentity,
     certificates: Sequence[x509.Certificate],
-    held: HeldTrust | None = None,
+    held: InstalledTrust | None = None,
 ) -> None:
     """Records a validated certificate chain, leaf first, unless it is recorded. Each new certificate is a rotation."""
     if is_recorded(proposal, domain, node, certificate_owner, held):
@@ -169,7 +173,7 @@ def draft_trust_chain(
         issuer_domain=certificate_owner.domain,
         serial_number=f"{certificates[0].serial_number:x}",
         renewed_from=certificate_owner.renewed_from,
-        line_time=timestamp(certificate_owner.began_s * 1000),
+        lineage_start_time=timestamp(certificate_owner.began_s * 1000),
     )
     principal = f"controller:{proposal.identity.controller}"
     proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)

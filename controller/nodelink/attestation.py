@@ -39,8 +39,8 @@ from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.events.aspects import (
     ARTIFACT,
     ARTIFACT_VERDICT,
-    ATTESTATION_DEMAND,
     ATTESTATION_POLICY,
+    ATTESTATION_TRIGGER,
     EXISTENCE,
     SUPPLY_POLICY,
 )
@@ -163,7 +163,7 @@ class AttestationScheduler:
 
     def _on_commit(self, applied: Applied) -> None:
         """Schedules challenges after a commit that changes what is expected of nodes, or demands a statement of one."""
-        for key in applied.of(ATTESTATION_DEMAND):
+        for key in applied.of(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)

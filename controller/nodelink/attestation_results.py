@@ -137,7 +137,7 @@ def baseline_message(
     message.previous.extend(baseline.previous)
     message.boot_digest = baseline.boot_digest
     if baseline.step_back_ms:
-        message.step_back_time.FromMilliseconds(baseline.step_back_ms)
+        message.counter_regression_time.FromMilliseconds(baseline.step_back_ms)
     return message
 
 

@@ -1,6 +1,6 @@
 """Records incidents of returning nodes: wrong keys, two agents of one node, a backlog that was tampered with.
 
-Writes the `return_incident` facts and their audit entries at a limited rate. Isolates a node whose backlog was refused.
+Writes the `reconnect_incident` facts and their audit entries at a limited rate. Isolates a node whose backlog was refused.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
+from federation.events.aspects import LIFECYCLE, RECONNECT_INCIDENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_name
@@ -54,7 +54,7 @@ class Incidents:
         journal: Journal,
         domain: str,
         node: str,
-        incident: reconnect_pb2.ReturnIncident,
+        incident: reconnect_pb2.ReconnectIncident,
         now_s: float,
     ) -> bool:
         """Records an incident, unless it is a repeat or the rate limit is reached. Returns whether it was recorded."""
@@ -67,7 +67,7 @@ class Incidents:
         self,
         journal: Journal,
         caller: Identity,
-        incident: reconnect_pb2.ReturnIncident,
+        incident: reconnect_pb2.ReconnectIncident,
         now_s: float,
     ) -> None:
         """Audits the incident of a caller that is no node of this controller, within the same limits."""
@@ -76,7 +76,7 @@ class Incidents:
             record = _audit_record(caller.principal, f"domains/{domain}", incident)
             await commit(journal, lambda proposal: write_audit(proposal, record, domain=domain))
 
-    def _admit(self, name: str, incident: reconnect_pb2.ReturnIncident, now_s: float) -> bool:
+    def _admit(self, name: str, incident: reconnect_pb2.ReconnectIncident, now_s: float) -> bool:
         key = (name, int(incident.kind), incident.reason + incident.offered_key_id)
         earlier_s = self._recorded.get(key)
         if earlier_s is not None and now_s - earlier_s < REPEATED_AFTER_S:
@@ -92,7 +92,7 @@ class Incidents:
         return True
 
     async def refuse_backlog(
-        self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReturnIncident
+        self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
     ) -> None:
         """Records a refused backlog and isolates its node. No rate limit applies: each refusal must isolate."""
         await commit(journal, lambda proposal: _draft_refusal(proposal, domain, node, incident))
@@ -109,9 +109,9 @@ def _remember(table: OrderedDict[Any, Any], key: object, value: object) -> None:
         table.popitem(last=False)
 
 
-def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnIncident | None:
+def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReconnectIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
-    incident: reconnect_pb2.ReturnIncident | None = RETURN_INCIDENT.read(
+    incident: reconnect_pb2.ReconnectIncident | None = RECONNECT_INCIDENT.read(
         facts, domain, f"nodes/{node}"
     )
     return None if incident is None or incident.HasField("resolve_time") else incident
@@ -120,7 +120,7 @@ def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnI
 def is_backlog_refused(facts: Facts, domain: str, node: str) -> bool:
     """Returns whether a node is still isolated because its backlog was refused."""
     incident = open_incident(facts, domain, node)
-    if incident is None or incident.kind != reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED:
+    if incident is None or incident.kind != reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED:
         return False
     return is_isolated(facts, domain, node)
 
@@ -143,13 +143,13 @@ def draft_resolution(
     incident = open_incident(proposal, domain, node)
     if incident is None:
         return
-    resolved = reconnect_pb2.ReturnIncident()
+    resolved = reconnect_pb2.ReconnectIncident()
     resolved.CopyFrom(incident)
     resolved.resolve_time.CopyFrom(timestamp(proposal.wall_ms))
     proposal.write(
         domain,
         f"nodes/{node}",
-        RETURN_INCIDENT,
+        RECONNECT_INCIDENT,
         resolved,
         principal=principal or f"controller:{proposal.identity.controller}",
         request_id=request_id,
@@ -158,7 +158,7 @@ def draft_resolution(
 
 
 def _draft(
-    proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReturnIncident
+    proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
 ) -> None:
     subject, controller = f"nodes/{node}", proposal.identity.controller
     if not exists(proposal, domain, subject):
@@ -170,7 +170,7 @@ def _draft(
         proposal.write(
             domain,
             subject,
-            RETURN_INCIDENT,
+            RECONNECT_INCIDENT,
             incident,
             principal=f"controller:{controller}",
             unconfirmed=record is None or record.master_of_record != controller,
@@ -180,12 +180,12 @@ def _draft(
 
 
 def _audit_record(
-    principal: str, resource: str, incident: reconnect_pb2.ReturnIncident
+    principal: str, resource: str, incident: reconnect_pb2.ReconnectIncident
 ) -> audit_pb2.AuditRecord:
     kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
     return audit_pb2.AuditRecord(
         principal=principal,
-        action="node.return",
+        action="node.reconnect",
         resource=resource,
         source=incident.source,
         outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
@@ -195,7 +195,7 @@ def _audit_record(
     )
 
 
-def _audit_details(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
+def _audit_details(incident: reconnect_pb2.ReconnectIncident) -> dict[str, str]:
     """Returns the details of an audit entry."""
     backlog = incident.backlog
     details = {
@@ -214,7 +214,7 @@ def _audit_details(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
 
 
 def _draft_refusal(
-    proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReturnIncident
+    proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
 ) -> None:
     _draft(proposal, domain, node, incident)
     key = Key(domain, f"nodes/{node}", LIFECYCLE)

@@ -15,7 +15,7 @@ from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2
 from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import PathEstimate
-from souverix.v1.trust_pb2 import HeldTrust, TrustBundle
+from souverix.v1.trust_pb2 import InstalledTrust, TrustBundle
 
 #: Frames that may wait for a slow agent: a window of commands, their cancels, and acknowledgements. Above this the link
 #: ends. Nothing is lost, because everything is sent again over the next link.
@@ -109,13 +109,13 @@ class Link:
         #: The heartbeat interval that the agent was told last.
         self.interval_s = timing.interval_s
         #: Whether the agent can be told the addresses of the replicas.
-        self.takes_replicas = False
+        self.supports_replicas = False
         #: Whether the agent can be asked for tunnels.
-        self.takes_tunnels = False
+        self.supports_tunnels = False
         #: The node's public key for secrets, as the agent has proved it; b"" for none.
         self.encryption_key = b""
         #: The agent's roots and authorities when it connected; None if it takes no others. And what it was told last.
-        self.held_trust: HeldTrust | None = None
+        self.installed_trust: InstalledTrust | None = None
         self.told_trust: TrustBundle | None = None
         #: Time without a frame after which the link counts as dead, on a fast path.
         self.silence_limit_s = timing.node_silence_s
@@ -215,7 +215,7 @@ class Link:
         self.held_commands = frozenset(each[:MAX_ID_LENGTH] for each in held)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
-        self.upcoming = b"" if hello.takes_upcoming else None
+        self.upcoming = b"" if hello.supports_upcoming else None
         if hello.HasField("pin_successions_digest"):
             self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
 

@@ -187,8 +187,8 @@ class LinkManager:
         other, link.challenger = link.challenger, None
         if other is None:
             return
-        incident = reconnect_pb2.ReturnIncident(
-            kind=reconnect_pb2.INCIDENT_KIND_TWO_AGENTS,
+        incident = reconnect_pb2.ReconnectIncident(
+            kind=reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT,
             evidence=f"an agent that calls from {other.peer} was refused while the linked one, from {link.peer}, is "
             "alive: the state directory was copied, or one host runs the agent twice",
             source=other.peer,
@@ -206,7 +206,7 @@ class LinkManager:
         return task
 
     async def record_incident(
-        self, domain: str, node: str, incident: reconnect_pb2.ReturnIncident, journal: Journal
+        self, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident, journal: Journal
     ) -> None:
         """Records an incident, within the rate limit."""
         if await self.incidents.record(journal, domain, node, incident, time.monotonic()):
@@ -214,7 +214,7 @@ class LinkManager:
             _log.warning("node reconnect incident", extra=fields)
 
     async def record_caller_incident(
-        self, caller: Identity, incident: reconnect_pb2.ReturnIncident, journal: Journal
+        self, caller: Identity, incident: reconnect_pb2.ReconnectIncident, journal: Journal
     ) -> None:
         """Records an incident of the caller's own node. If no node here is the caller's, it is only audited."""
         facts = self.replica.state

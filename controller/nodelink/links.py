@@ -102,7 +102,7 @@ class Links:
         """Tells the agents, now and when they connect, where the replicas are reached."""
         self.advertised = addresses
         for link in self:
-            if link.takes_replicas:
+            if link.supports_replicas:
                 link.send(nodelink_pb2.ConnectResponse(replicas=addresses))
 
     def end_all(

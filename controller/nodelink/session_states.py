@@ -23,7 +23,7 @@ class SessionState(enum.IntEnum):
     LIVE = 6
     QUARANTINED = 7
     DEFERRED = 8
-    REFUSED = 9
+    REJECTED = 9
     ENDED = 10
 
 
@@ -56,7 +56,7 @@ TRANSITIONS: Final[Transitions[SessionState, Step]] = {
     (_S.GREETED, _T.RATE_LIMITED): Transition(
         _S.DEFERRED, "its turn did not come before its agent would give up"
     ),
-    (_S.GREETED, _T.REJECTED): Transition(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.GREETED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye says why, and what to do"),
     (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),
     (_S.CHALLENGED, _T.PROVED_BEHIND): Transition(
         _S.ADMITTED, "the lock is on: nothing is sent to the node before it is reconciled"
@@ -64,7 +64,7 @@ TRANSITIONS: Final[Transitions[SessionState, Step]] = {
     (_S.CHALLENGED, _T.PROVED_ISOLATED): Transition(
         _S.QUARANTINED, "its backlog was refused, and nobody has decided since"
     ),
-    (_S.CHALLENGED, _T.REJECTED): Transition(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.CHALLENGED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye says why, and what to do"),
     (_S.ADMITTED, _T.SLOT_GRANTED): Transition(
         _S.REPLAYING, "first come, first served, so that no node starves"
     ),
@@ -110,7 +110,7 @@ ALLOWED_FRAMES: Final[Mapping[SessionState, frozenset[str]]] = {
 UNLOCKED: Final = frozenset({_S.LIVE, _S.QUARANTINED})
 
 #: Final states.
-FINAL_STATES: Final = frozenset({_S.DEFERRED, _S.REFUSED, _S.ENDED})
+FINAL_STATES: Final = frozenset({_S.DEFERRED, _S.REJECTED, _S.ENDED})
 
 
 class Session:

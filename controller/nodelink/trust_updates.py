@@ -28,7 +28,7 @@ class TrustUpdates:
 
     def link_opened(self, link: Link) -> None:
         """Tells an agent that has just connected."""
-        if link.held_trust is not None:
+        if link.installed_trust is not None:
             _tell(link, self._bundle())
 
     async def run(self) -> None:
@@ -51,9 +51,9 @@ class TrustUpdates:
 
 def _tell(link: Link, bundle: TrustBundle | None) -> bool:
     """Sends a bundle, unless the agent holds it or was sent it last. Returns whether it was sent."""
-    if bundle is None or link.held_trust is None or bundle == link.told_trust:
+    if bundle is None or link.installed_trust is None or bundle == link.told_trust:
         return False
-    if link.told_trust is None and holds(link.held_trust, bundle):
+    if link.told_trust is None and holds(link.installed_trust, bundle):
         return False
     link.told_trust = bundle
     return link.send(nodelink_pb2.ConnectResponse(trust=bundle))

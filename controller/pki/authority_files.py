@@ -110,6 +110,6 @@ def check_position(certificate: x509.Certificate, position: TreePosition) -> Non
     verify_authorities(chain, position.roots, utc_now())
     if path_of(chain) != position.path:
         raise CertificateRefused(
-            Reason.OUT_OF_REACH,
+            Reason.OUT_OF_SCOPE,
             f"the authority is that of {' > '.join(path_of(chain))}, and {' > '.join(position.path)} is expected",
         )

@@ -66,7 +66,7 @@ class HeldCertificates:
             issue_time(leaf),
             leaf.not_valid_after_utc,
             inspect,
-            "" if self._renewal is None else self._renewal.obstacle(),
+            "" if self._renewal is None else self._renewal.blocker(),
         )
         for certificate in credentials.current.authorities:
             yield _authority(certificate, inspect)

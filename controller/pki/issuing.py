@@ -10,7 +10,7 @@ from typing import TypeVar
 from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
+from controller.config.sections import CaSection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.key_store import AUTHORITY, KeyStore
 from controller.pki.signing_queue import SigningQueue
@@ -51,7 +51,7 @@ class Issuer:
 
     def __init__(
         self,
-        section: AuthoritySection,
+        section: CaSection,
         own_domain: str,
         authenticator: CertificateAuthenticator,
         store: KeyStore,
@@ -61,8 +61,8 @@ class Issuer:
         self._files = configured_authority(section)
         self.own_domain = own_domain
         self._authenticator = authenticator
-        self.machine_life = timedelta(hours=section.machine_life_h)
-        self.controller_life = timedelta(hours=section.controller_life_h)
+        self.machine_life = timedelta(hours=section.machine_lifetime_h)
+        self.controller_life = timedelta(hours=section.controller_lifetime_h)
         #: How long after its expiry a certificate can still be recovered.
         self.recovery = timedelta(days=section.recovery_days)
         self.now = now
@@ -91,9 +91,7 @@ class Issuer:
 
     def _in_files(self) -> Authority:
         if self._files is None:
-            raise FilesUnusable(
-                f"{self._store.directory} has none, and authority.directory is not set"
-            )
+            raise FilesUnusable(f"{self._store.directory} has none, and ca.directory is not set")
         return self._files.current(self.now())
 
     @property
@@ -247,7 +245,7 @@ class Issuer:
             ) from error
 
 
-def configured_authority(section: AuthoritySection) -> ReloadedAuthority | None:
+def configured_authority(section: CaSection) -> ReloadedAuthority | None:
     """Returns the files of the authority, if the settings name some. They count until the key store has one."""
     passphrase = Path(section.passphrase_file) if section.passphrase_file else None
     if not section.directory:
@@ -259,9 +257,9 @@ def load_issuer(
     config: ControllerConfig, authenticator: CertificateAuthenticator | None, store: KeyStore
 ) -> Issuer | None:
     """Returns the configured issuer; None without TLS or an authority. Raises `ConfigError` if it is unusable."""
-    if config.authority is None or authenticator is None:
+    if config.ca is None or authenticator is None:
         return None
-    issuer = Issuer(config.authority, config.controller.domain, authenticator, store)
+    issuer = Issuer(config.ca, config.controller.domain, authenticator, store)
     try:
         issuer.authority()
     except AuthorityNotHeld as error:

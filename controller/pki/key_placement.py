@@ -1,4 +1,4 @@
-"""Where the keys of the domain's authority are: in the key store, or in the PKCS#11 token of `authority.key`."""
+"""Where the keys of the domain's authority are: in the key store, or in the PKCS#11 token of `ca.key`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from controller.config.sections import AuthoritySection
+from controller.config.sections import CaSection
 from souverix.pkcs11.keys import Pkcs11Key, import_key, key_at
 from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
@@ -32,7 +32,7 @@ def place(key: TlsKey, uri: KeyUri) -> TlsKey:
     return cast(TlsKey, found)
 
 
-def leftover_file(section: AuthoritySection) -> Path | None:
+def leftover_file(section: CaSection) -> Path | None:
     """Returns the file of the settings that holds a private key, if there is one. Backups have it, too."""
     path = Path(section.directory) / AUTHORITY_KEY_FILE
     try:

@@ -34,7 +34,7 @@ class OwnRenewal:
         #: Why the last attempt failed. Empty: it did not fail.
         self.problem = ""
 
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """Returns why the certificate cannot be renewed, even before that is due, or an empty text."""
         keys = self._store.directory
         directory = keys if keys.exists() else keys.parent

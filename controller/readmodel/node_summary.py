@@ -85,7 +85,7 @@ from federation.events.aspects import (
     NODE_ASSIGNMENT,
     NODE_SPEC,
     PLACEMENT,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
@@ -128,7 +128,7 @@ class NodeSummary(NamedTuple):
     return_ms: Int64 = NEVER
     #: Messages wait at the node, by its link state.
     has_backlog: bool = False
-    phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase shown_phase")] = 0
+    phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase display_phase")] = 0
     recorded_phase: Annotated[EnumNumber, Field("lifecycle.recorded_phase", "recorded_phase")] = 0
     lifecycle_state: Annotated[str, Field("lifecycle.state", "state", copied=True)] = ""
     health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
@@ -249,7 +249,7 @@ class NodeSummary(NamedTuple):
     #: The last update of a component ended without success.
     update_unsuccessful: bool = False
     #: The node has refused a release, and accepted none since.
-    release_refused: bool = False
+    release_rejected: bool = False
     #: The next four are the fields of `TrustEvidence`.
     doubts: UInt32 = 0
     key_storage: Annotated[EnumNumber, Field("trust.key_storage", "keys")] = 0
@@ -351,7 +351,7 @@ NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 _READ_ASPECTS = frozenset({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, INVENTORY,
-    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS, PLACEMENT, NODE_ASSIGNMENT,
+    DRIFT_WAIVER, RECONNECT_INCIDENT, ATTESTATION, DROPPED_REPORTS, PLACEMENT, NODE_ASSIGNMENT,
     *TRUST_ASPECTS,
 })  # fmt: skip
 
@@ -416,7 +416,7 @@ def _copied(readers: list[_Reader], bodies: Bodies) -> dict[str, Any]:
 def _derived(bodies: Bodies) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
-    incident, attested = bodies.get(RETURN_INCIDENT), bodies.get(ATTESTATION)
+    incident, attested = bodies.get(RECONNECT_INCIDENT), bodies.get(ATTESTATION)
     existence = bodies.get(EXISTENCE)
     if existence is not None and existence.HasField("time"):
         fields["create_ms"] = existence.time.ToMilliseconds()
@@ -450,8 +450,8 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
             last = {update.state for each in actual.components for update in each.updates[:1]}
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in last
             fields["update_unsuccessful"] = not last.isdisjoint(UNSUCCESSFUL_STATES)
-            fields["release_refused"] = any(
-                each.verification.HasField("refused") for each in actual.components
+            fields["release_rejected"] = any(
+                each.verification.HasField("rejected") for each in actual.components
             )
     if DROPPED_REPORTS in bodies or (
         incident is not None and not incident.HasField("resolve_time")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from controller.fleet.enrollment.hardware import ENTRIES, MAKERS, enrolling_domain
+from controller.fleet.enrollment.hardware import ENTRIES, MANUFACTURERS, enrolling_domain
 from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.trust_score import PresentDoubts, score_of
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
@@ -46,19 +46,19 @@ def scores_of(doubts: Column) -> Column:
 
 
 def mark_restored(columns: NodeColumns, state: State) -> None:
-    """Has the nodes read again whose saved rows may be older than a revocation, a list or a maker."""
+    """Has the nodes read again whose saved rows may be older than a revocation, a list or a manufacturer."""
     _mark_revoked(columns, state, state.subjects_everywhere("revocations"))
     columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
 
 
 def mark_changed(columns: NodeColumns, state: State, applied: Applied) -> None:
-    """Has the nodes read again that the revocations, the lists and the makers in a commit may concern."""
+    """Has the nodes read again that the revocations, the lists and the manufacturers in a commit may concern."""
     changed = set()
     for domain, subject, aspect in applied.except_nodes():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
             _mark_revoked(columns, state, [(domain, subject)])
-        elif collection in (ENTRIES, MAKERS) or (
+        elif collection in (ENTRIES, MANUFACTURERS) or (
             # A deleted domain takes its list along.
             (collection, aspect) == ("domains", EXISTENCE)
             and any(state.subjects_of(domain, ENTRIES))

@@ -46,7 +46,7 @@ KEY_RETRY_S = 5.0
 REPORTS_SHARE = 0.95
 
 #: Pause in seconds before the next check for space. Only the removal of old events makes some.
-NO_ROOM_RETRY_S = 10.0
+NO_SPACE_RETRY_S = 10.0
 
 #: Maximum size in bytes of the bodies in one submission, so that other requests fit into the same commit (at most 1
 #: MiB).
@@ -82,7 +82,7 @@ async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
         _log.warning(
             "node reports paused: event log nearly full", extra={"used": round(usage.used_share, 2)}
         )
-        await asyncio.sleep(NO_ROOM_RETRY_S)
+        await asyncio.sleep(NO_SPACE_RETRY_S)
 
 
 async def run_with_retries(task: LeaderTask, journal: Journal) -> None:

@@ -14,7 +14,7 @@ from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, ch
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
-from controller.rpc.kept_data import check_reader
+from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import INVENTORY

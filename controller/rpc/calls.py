@@ -78,7 +78,7 @@ def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         if AUTHORIZATION in metadata:
             raise ServiceError(
                 grpc.StatusCode.UNAUTHENTICATED,
-                "TOKEN_NOT_TAKEN",
+                "TOKEN_NOT_ACCEPTED",
                 "a token was sent without TLS and may be compromised; get a new one, and send tokens only over TLS",
             )
         principal = _claimed_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))

@@ -189,7 +189,7 @@ class CurrentReads:
         if consistency != CURRENT:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
-                "READ_DEMAND_UNKNOWN",
+                "READ_MODE_UNKNOWN",
                 f"metadata {DEMAND_METADATA} may say {CURRENT!r}, and nothing else",
             )
         try:

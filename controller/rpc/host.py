@@ -134,7 +134,7 @@ class Host:
     # For features.
 
     def serve(self, file: ModuleType, *parts: Part, machines_only: bool = False) -> None:
-        """Serves the service of a file of the contract. With `machines_only`, not at `listen.people_address`.
+        """Serves the service of a file of the contract. With `machines_only`, not at `listen.user_address`.
 
         Raises `NotImplementedError` if no part handles one of its methods.
         """

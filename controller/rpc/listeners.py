@@ -58,7 +58,7 @@ class Listeners:
 
         self._main = server_for(authenticator, *PENDING_CALL_OPTIONS)
         self._people: grpc.aio.Server | None = None
-        if authenticator is not None and self._addresses.people_address:
+        if authenticator is not None and self._addresses.user_address:
             domain = replica.config.controller.domain
             self._people = server_for(PeopleAuthenticator(authenticator, oidc, domain))
         #: The servers that people call. Machines call only the main one.
@@ -90,7 +90,7 @@ class Listeners:
         self.port = await listen(self._main, "listen.address", addresses.address, tls)
         if self._people is not None and credentials is not None:
             tls = ListenerTls(credentials, require_certificates=False).credentials()
-            await listen(self._people, "listen.people_address", addresses.people_address, tls)
+            await listen(self._people, "listen.user_address", addresses.user_address, tls)
         await self._health.begin()
         if addresses.admin_address:
             self._admin = grpc.aio.server(options=[("grpc.so_reuseport", 0)])

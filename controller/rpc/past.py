@@ -429,7 +429,7 @@ def too_far(message: str) -> ServiceError:
     """Returns the refusal of a time that cannot be read back."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
-        "HISTORY_OUT_OF_REACH",
+        "HISTORY_UNAVAILABLE",
         f"{message}; ask for a later time",
     )
 
@@ -438,7 +438,7 @@ def too_wide(limit: str, instead: str = "single nodes by GetNode") -> ServiceErr
     """Returns the refusal of a question about too much of the past."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
-        "PAST_TOO_WIDE",
+        "HISTORY_QUERY_TOO_LARGE",
         f"more than {limit} may have been in these domains then; ask for a domain below them, or for {instead}",
     )
 

@@ -27,9 +27,9 @@ _CONTROL: Final = frozenset(each for each in aspects.DECLARED if each.lane is La
 #: What decides about trust outside of the control lane: a quarantine, the key of an agent, an artifact that is refused.
 _TRUST: Final = frozenset(
     {
-        aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RETURN_INCIDENT, aspects.ATTESTATION_DEMAND,
+        aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RECONNECT_INCIDENT, aspects.ATTESTATION_TRIGGER,
         aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.TPM_BINDING,
-        aspects.ENDORSEMENT_KEY, aspects.TPM_MAKER,
+        aspects.ENDORSEMENT_KEY, aspects.TPM_MANUFACTURER,
     }
 )  # fmt: skip
 

@@ -359,7 +359,7 @@ class SessionDriver:
         for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
             if receipt not in (Receipt.TAKEN, Receipt.REPEATED, Receipt.GAP):
                 self._quarantined.add(stream)
-                if receipt is Receipt.NO_ROOM:
+                if receipt is Receipt.NO_SPACE:
                     self._no_room.add(stream)
                 elif receipt is Receipt.KEY_AWAITED:
                     self.session.await_key(run.seal.key_id)

@@ -145,8 +145,8 @@ class Forwards:
             raise _outcome_unknown(controller) from error
         finally:
             self._waiting.pop(number, None)
-        if reply.no_way_from:
-            raise NoRoute(controller, reply.no_way_from)
+        if reply.unroutable_at:
+            raise NoRoute(controller, reply.unroutable_at)
         if reply.status_code != 0:
             raise ForwardedStatus(reply.status_code, reply.status_message, reply.status_details)
         return reply.response
@@ -213,7 +213,7 @@ class Forwards:
                 forward.to_controller, forward.method, forward.request, caller
             )
         except NoRoute as error:
-            reply.no_way_from = error.no_way_from
+            reply.unroutable_at = error.unroutable_at
             raise
 
     async def _check(
@@ -257,7 +257,7 @@ class Forwards:
         if not is_valid:
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
-                "FORWARD_UNTRUE",
+                "FORWARD_UNAUTHORIZED",
                 f"{peer} passed on a write as coming by way of {', '.join(forward.via) or 'nobody'}; it may speak for "
                 "itself and the controllers below it",
             )
@@ -269,7 +269,7 @@ class Forwards:
             issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "nobody"
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
-                "FORWARD_UNTRUE",
+                "FORWARD_UNAUTHORIZED",
                 f"{forward.via[0]} passed on a write of {forward.principal}, for whom {issuer_name} "
                 f"vouches; upwards it may speak for people of {first_hop} and below: call the controller that is "
                 "above it itself",

@@ -24,7 +24,7 @@ RPC_DURATION = Metric(
     SECONDS,
 )
 RPC_REFUSALS = Metric(
-    "souverix.rpc.refusals", "counter", "{call}", "Refused calls, by reason", ("error.type",)
+    "souverix.rpc.rejections", "counter", "{call}", "Refused calls, by reason", ("error.type",)
 )
 COMMIT_DURATION = Metric(
     "souverix.log.commit.duration",
@@ -184,7 +184,7 @@ CERTIFICATE_REMAINING = Metric(
     "gauge",
     "s",
     "Time until a certificate expires: the shortest of each group of owners; negative if it has expired",
-    ("souverix.certificate.bearer",),
+    ("souverix.certificate.subject",),
 )
 MEMORY = Metric("process.memory.usage", "gauge", "By", "Resident memory of the process")
 

@@ -25,12 +25,12 @@ rm -rf global/* region-a/* etcd/* root root.key passphrase
 # Certificates: a root, and an authority for each domain, which renews the certificates of its controller.
 echo "only for this start" > passphrase
 souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase --out root
-souverixctl pki issue-ca global --authority root --passphrase-file passphrase --out global/ca
-souverixctl pki issue-ca region-a --authority global/ca --out region-a/ca
-souverixctl pki issue controller global-control --authority global/ca --out global/tls
-souverixctl pki issue controller region-a-control --authority region-a/ca --out region-a/tls-1
-souverixctl pki issue controller region-a-control --authority region-a/ca --out region-a/tls-2
-souverixctl pki issue user operator --authority region-a/ca --life 365d --out region-a/operator
+souverixctl pki issue-ca global --ca-dir root --passphrase-file passphrase --out global/ca
+souverixctl pki issue-ca region-a --ca-dir global/ca --out region-a/ca
+souverixctl pki issue controller global-control --ca-dir global/ca --out global/tls
+souverixctl pki issue controller region-a-control --ca-dir region-a/ca --out region-a/tls-1
+souverixctl pki issue controller region-a-control --ca-dir region-a/ca --out region-a/tls-2
+souverixctl pki issue user operator --ca-dir region-a/ca --lifetime 365d --out region-a/operator
 
 # etcd has an authority of its own, because it accepts every certificate of its authority.
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650 -subj /CN=etcd \
@@ -68,7 +68,7 @@ genesis = "/etc/souverix/genesis.bin"
 certificate_authority = "/etc/souverix/ca/ca.pem"
 [tls]
 directory = "/etc/souverix/tls"
-[authority]
+[ca]
 directory = "/etc/souverix/ca"
 [access]
 admins = ["user:compose"]
@@ -83,7 +83,7 @@ replica = "r$replica"
 data_dir = "/var/lib/souverix/r$replica"
 [listen]
 address = "0.0.0.0:7400"
-people_address = "0.0.0.0:7443"
+user_address = "0.0.0.0:7443"
 enrollment_address = "0.0.0.0:7444"
 health_address = "127.0.0.1:7402"
 [log]
@@ -99,7 +99,7 @@ signing_key = "/etc/souverix/signing-key.pem"
 root_public_key = "$root_key"
 [tls]
 directory = "/etc/souverix/tls-$replica"
-[authority]
+[ca]
 directory = "/etc/souverix/ca"
 [parent]
 controller = "global-control"

@@ -67,7 +67,7 @@ groups:
           summary: "{{ $labels.souverix_controller }} has no leader, and accepts no writes"
           description: "Its replicas run, but none can be elected. Look at its etcd, and at the logs of the replicas."
 
-      - alert: SouverixLogOutOfReach
+      - alert: SouverixLogUnavailable
         expr: souverix_log_age_seconds > 60
         for: 1m
         labels: {severity: critical}
@@ -82,7 +82,7 @@ groups:
           summary: "The data disk of the controller at {{ $labels.instance }} accepts no writes"
           description: "Make room: the controller refuses writes until then."
 
-      - alert: SouverixDiskFillsUp
+      - alert: SouverixDiskFillingUp
         expr: |
           souverix_disk_free_bytes < 2 ^ 30
           or predict_linear(souverix_disk_free_bytes[6h], 3 * 86400) < 0
@@ -92,11 +92,11 @@ groups:
           summary: "The data disk of the controller at {{ $labels.instance }} is full, or will be within three days"
           description: "Make room, or lower the settings for the log and for payloads."
 
-      - alert: SouverixPeerDiverges
+      - alert: SouverixPeerDiverged
         expr: |
           max by (souverix_attention_kind) (
             souverix_attention_items{souverix_attention_kind=~"stream-quarantined|authority-mismatch"}
-            or souverix_attention_items{souverix_attention_kind="log-set-back", souverix_attention_severity!="low"}
+            or souverix_attention_items{souverix_attention_kind="log-rolled-back", souverix_attention_severity!="low"}
           ) > 0
         labels: {severity: critical}
         annotations:
@@ -119,13 +119,13 @@ groups:
           summary: "Events were dropped after a restore, and have not come back"
           description: "See which: souverixctl get attention --kind events-dropped"
 
-      - alert: SouverixControllerCutOff
-        expr: max(souverix_attention_items{souverix_attention_kind="controller-cut-off"}) > 0
+      - alert: SouverixControllerDisconnected
+        expr: max(souverix_attention_items{souverix_attention_kind="controller-disconnected"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Controllers cannot reach each other"
-          description: "See which: souverixctl get attention --kind controller-cut-off"
+          description: "See which: souverixctl get attention --kind controller-disconnected"
 
       - alert: SouverixReplicationLag
         expr: |
@@ -137,13 +137,13 @@ groups:
           summary: "{{ $labels.souverix_peer }} is {{ $value | humanizeDuration }} behind"
           description: "See what waits: souverixctl get peers"
 
-      - alert: SouverixCertificateEnding
-        expr: max(souverix_attention_items{souverix_attention_kind="certificate-ending"}) > 0
+      - alert: SouverixCertificateExpiring
+        expr: max(souverix_attention_items{souverix_attention_kind="certificate-expiring"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "A certificate expires soon, or cannot be renewed"
-          description: "See which: souverixctl get attention --kind certificate-ending"
+          description: "See which: souverixctl get attention --kind certificate-expiring"
 
       - alert: SouverixCriticalAttention
         expr: |
@@ -172,7 +172,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the nodes of {{ $labels.souverix_domain }} are not connected"
           description: "See the domain: souverixctl get overview {{ $labels.souverix_domain }}"
 
-      - alert: SouverixReceiverSilent
+      - alert: SouverixReceiverUnreachable
         expr: max by (souverix_receiver) (souverix_receiver_delay_seconds) > 600
         for: 5m
         labels: {severity: warning}
@@ -197,7 +197,7 @@ groups:
           summary: "The controller at {{ $labels.instance }} is overloaded"
           description: "Calls wait {{ $value | humanizeDuration }} before anything happens. Look at its CPU."
 
-      - alert: SouverixBackgroundWorkFails
+      - alert: SouverixReconcileErrors
         expr: sum by (job, instance, souverix_reconciler) (increase(souverix_reconcile_errors_total[15m])) > 3
         for: 15m
         labels: {severity: warning}

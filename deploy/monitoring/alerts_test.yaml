@@ -60,7 +60,7 @@ tests:
               summary: 40% of the nodes of a1 are not connected
               description: "See the domain: souverixctl get overview a1"
       - eval_time: 15m
-        alertname: SouverixPeerDiverges
+        alertname: SouverixPeerDiverged
         exp_alerts:
           - exp_labels: {severity: critical, souverix_attention_kind: stream-quarantined}
             exp_annotations:
@@ -164,9 +164,9 @@ tests:
   # A restore that went well raises no alert. Later, a copy of the controller sets its log back again and again.
   - interval: 1m
     input_series:
-      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-set-back", souverix_attention_severity="low"}'
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-rolled-back", souverix_attention_severity="low"}'
         values: 1x60 0x40
-      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-set-back", souverix_attention_severity="high"}'
+      - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="log-rolled-back", souverix_attention_severity="high"}'
         values: _x60 1x40
       - series: 'souverix_attention_items{instance="r1", souverix_attention_kind="events-dropped", souverix_attention_severity="high"}'
         values: 1x2 0x56 1x40
@@ -177,5 +177,5 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
         eval_time: 95m
         exp_samples:
-          - {labels: '{alertname="SouverixPeerDiverges"}', value: 1}
+          - {labels: '{alertname="SouverixPeerDiverged"}', value: 1}
           - {labels: '{alertname="SouverixEventsLost"}', value: 1}

@@ -19,7 +19,7 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import signing_key_pb2
 
 #: Reasons why a seal does not count.
-OUT_OF_REACH = "OUT_OF_REACH"
+OUT_OF_SCOPE = "OUT_OF_SCOPE"
 KEY_UNKNOWN = "KEY_UNKNOWN"
 KEY_NOT_VALID = "KEY_NOT_VALID"
 KEY_SUPERSEDED = "KEY_SUPERSEDED"
@@ -222,7 +222,7 @@ class KeyRing:
         entitlements = self.entitlements(controller, key_id)
         reaching = [t for t in entitlements if table.is_within(domain, t.domain)]
         if not reaching:
-            return OUT_OF_REACH
+            return OUT_OF_SCOPE
         if controller not in self._bounded:
             return ""
         if self._is_ended(stream, domain, last, key_id, table):

@@ -1,4 +1,4 @@
-"""Data that a domain keeps (`DomainSpec.kept_data`): controllers outside the domain do not get it.
+"""Data that a domain keeps (`DomainSpec.restricted_data`): controllers outside the domain do not get it.
 
 Blobs and payloads are fetched by their hash, so they are refused one by one. Observations are events, and streams of
 events are signed as a whole, so the telemetry lane of the domain stays as a whole.
@@ -33,7 +33,7 @@ def restricting_domain(
         if table.is_within(reader, at):
             continue
         spec = state.winner(Key(at, f"domains/{at}", DOMAIN_SPEC))
-        kept = spec.body().kept_data if spec is not None else ()
+        kept = spec.body().restricted_data if spec is not None else ()
         if kind in kept or (kind == BLOBS and OBSERVATIONS in kept):
             return at
     return ""

@@ -1,7 +1,7 @@
 """The facts that say who owns an id that two subtrees have given.
 
 Siblings do not know each other's ids, and creating does not wait for the root. So ids clash. The controller that finds
-a clash records it as a `NameClash` on the side that lost. The fact does not say where the owner is. It counts by its
+a clash records it as a `NameCollision` on the side that lost. The fact does not say where the owner is. It counts by its
 existence, so no later write takes it back.
 
 A domain that lost its id, or the id of its controller, is *declined* on one link: its streams do not travel there. The
@@ -13,7 +13,7 @@ nodes.
 
 from __future__ import annotations
 
-from federation.events.aspects import NAME_CLASH
+from federation.events.aspects import NAME_COLLISION
 from federation.events.identifiers import Key, StreamId
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
@@ -22,9 +22,9 @@ from souverix.internal.v1 import facts_pb2
 COLLECTION = "names"
 
 
-def clash_key(domain: str, subject: str) -> Key[facts_pb2.NameClash]:
+def clash_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
     """Returns the key of the fact, in a domain, that "domains/{id}" or "nodes/{id}" has lost its id."""
-    return Key(domain, f"{COLLECTION}/{subject}", NAME_CLASH)
+    return Key(domain, f"{COLLECTION}/{subject}", NAME_COLLISION)
 
 
 def lost_in(state: State, subject: str) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from federation.events.aspects import (
     EXISTENCE,
     GENESIS,
     KEY_GRANT,
-    NAME_CLASH,
+    NAME_COLLISION,
     PLACEMENT,
     RETIREMENT,
     ROOT_SUCCESSION,
@@ -428,7 +428,7 @@ class State:
             capped = self.timestamp_caps.put(stream.domain, write.body())
             self._recheck_winners(capped, applied)
             return
-        if aspect == NAME_CLASH:
+        if aspect == NAME_COLLISION:
             # The id of a node may mean another node from now on (see `federation.state.names`).
             placement = Key(key.domain, key.subject.partition("/")[2], PLACEMENT)
             if self.siblings(placement):

@@ -323,7 +323,7 @@ def _authorities(state: State) -> bytes:
     return snapshot_pb2.Authorities(
         records=[*state.authority.records.values(), *state.authority.retired.values()],
         retirements=sorted(state.authority.retirements),
-        tenure_began=state.term_start_stamps,
+        tenure_start=state.term_start_stamps,
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
         successions=state.keys.successions(),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_CLASH
+from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
 from federation.state.names import COLLECTION, clash_key, is_declined
@@ -76,22 +76,22 @@ def _claims_in(
 
 def _clash_of(
     proposal: Proposal, scope: LinkScope, stream: StreamId, claims: Sequence[Write]
-) -> facts_pb2.NameClash | None:
+) -> facts_pb2.NameCollision | None:
     """Returns the clash that a run shows, or None."""
     state, domain = proposal.state, stream.domain
     if scope.is_foreign(domain):
-        return facts_pb2.NameClash()
+        return facts_pb2.NameCollision()
     parent = _parent_declared_by(claims[0]) if claims else ""
     if parent:
         if any(known != parent for known in _parents_of(state, domain)):
-            return facts_pb2.NameClash()
+            return facts_pb2.NameCollision()
         is_below_declined = _is_recorded(proposal, scope, parent) or not scope.may_hold(parent)
         if is_below_declined and state.authority.record_of(domain) is None:
-            return facts_pb2.NameClash(declined_parent=parent)
+            return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
             if serves_another(state, controller := claim.body().controller, domain):
-                return facts_pb2.NameClash(controller=controller)
+                return facts_pb2.NameCollision(controller=controller)
     return None
 
 
@@ -121,14 +121,14 @@ def serves_another(state: State, controller: str, domain: str) -> bool:
     return bool(served) and domain not in served
 
 
-def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameClash]]:
+def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameCollision]]:
     """Returns the facts with which a controller tells its parent that a declined domain is deleted or retired.
 
     The deletion itself is in a declined stream, so the parent never sees it.
     """
     due = []
     for subject in state.subjects_of(own_domain, COLLECTION):
-        key = Key(own_domain, subject, NAME_CLASH)
+        key = Key(own_domain, subject, NAME_COLLISION)
         _, _, lost = subject.partition("/")
         kind, _, domain = lost.partition("/")
         write = state.winner(key)
@@ -138,7 +138,7 @@ def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.
         is_gone = (
             existence is None or not existence.body().exists or domain in state.authority.retired
         )
-        clash: facts_pb2.NameClash = write.body()
+        clash: facts_pb2.NameCollision = write.body()
         if clash.given_up != is_gone and not clash.declined_parent:
             clash.given_up = is_gone
             due.append((key, clash))

@@ -200,7 +200,7 @@ def chain_id_of(domain: str, placement: Write) -> str:
 
 def record_clashes(proposal: Proposal, subject: str) -> None:
     """Drafts the facts of `clashes_due`."""
-    clash = facts_pb2.NameClash()
+    clash = facts_pb2.NameCollision()
     clash.time.FromMilliseconds(proposal.wall_ms)
     for key in clashes_due(proposal.state, subject):
         proposal.write(*key, clash, principal=f"controller:{proposal.identity.controller}")

@@ -51,7 +51,7 @@ class Receipt(enum.Enum):
     #: Refused and kept as evidence, without effect.
     QUARANTINED = "QUARANTINED"
     #: The limit of events held without effect is reached; nothing was taken.
-    NO_ROOM = "NO_ROOM"
+    NO_SPACE = "NO_SPACE"
     #: The receiver's own events came back before the grant of their key; nothing was taken.
     KEY_AWAITED = "KEY_AWAITED"
     #: Its domain has lost a name (see `federation.sync.name_claims`); nothing was taken, and nothing may be
@@ -130,9 +130,9 @@ def check_received_run(
     if ended:
         return RunDecision(Receipt.QUARANTINED, run, ended)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_HELD_BYTES:
-        return RunDecision(Receipt.NO_ROOM, run)
+        return RunDecision(Receipt.NO_SPACE, run)
     if stream not in state.streams and not _has_room(stream, state, verified=verified):
-        return RunDecision(Receipt.NO_ROOM, run)
+        return RunDecision(Receipt.NO_SPACE, run)
     return RunDecision(Receipt.TAKEN, run, "", verification.writes, verified)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from federation.errors import KeyNotInForce
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.bounds import STREAM_SEALED
-from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_REACH
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
 from federation.state.state import State
 
@@ -25,7 +25,7 @@ _ADVICE = {
         "the signing key of this controller was granted for an earlier incarnation, which was sealed; have its parent "
         "grant it a new key (souverixctl federation grant-key)"
     ),
-    OUT_OF_REACH: "the signing key of this controller was granted in another domain; have its parent grant it here",
+    OUT_OF_SCOPE: "the signing key of this controller was granted in another domain; have its parent grant it here",
     KEY_UNKNOWN: (
         "the signing key of this controller is not the one its parent granted; give it that key (trust.signing_key), "
         "or have the parent grant this one (souverixctl federation grant-key)"

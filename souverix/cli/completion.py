@@ -37,7 +37,7 @@ LIST_REQUESTS = {
     "relationships": ("graph_pb2", "ListRelationshipsRequest"),
     "revocations": ("revocation_pb2", "ListRevocationsRequest"),
     "rollouts": ("rollout_pb2", "ListRolloutsRequest"),
-    "tpm-makers": ("endorsement_pb2", "ListTpmMakersRequest"),
+    "tpm-manufacturers": ("endorsement_pb2", "ListTpmManufacturersRequest"),
     "vex-documents": ("vex_pb2", "ListVexDocumentsRequest"),
 }
 

@@ -76,7 +76,7 @@ class Connection(Client):
                 f"the write is valid, but not yet known to be durable at {durable_at}; it is durable at:"
                 f" {', '.join(receipt.durable_at) or 'no known domain'}",
                 "it arrives there by itself when the links are up, unless `souverixctl get attention` shows a"
-                " name-clash of its domain; to wait for it, repeat the command with --request-id"
+                " name-collision of its domain; to wait for it, repeat the command with --request-id"
                 f" {getattr(request, 'request_id', '')} and a longer --timeout; the write is not made twice",
             )
         return reply

@@ -153,7 +153,7 @@ def _owner(
     """Returns the identity in the certificate that confirms a node's key. Raises CertificateRefused."""
     owner = confirming_chain(key, encryption_key_message(node, key.public_key), roots).identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
-        raise CertificateRefused(Reason.OUT_OF_REACH, f"the certificate is of {owner}")
+        raise CertificateRefused(Reason.OUT_OF_SCOPE, f"the certificate is of {owner}")
     return owner
 
 
@@ -170,5 +170,5 @@ def _check_domain(session: Session, owner: Identity, domain: str) -> None:
     """
     if owner.domain not in _path_of(session, domain):
         raise CertificateRefused(
-            Reason.OUT_OF_REACH, f"the certificate is of {owner}, and the node lives in {domain}"
+            Reason.OUT_OF_SCOPE, f"the certificate is of {owner}, and the node lives in {domain}"
         )

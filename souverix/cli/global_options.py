@@ -82,7 +82,7 @@ _GLOBAL_OPTIONS = {
     "--key FILE": "Private key of the certificate.",
     "--ca FILE": "Trusted roots. With --ca alone, only the server proves its identity.",
     "--token-file FILE": "File with the token of an OpenID provider, instead of a certificate. Use it with --ca, and"
-    " with the controller's listen.people_address as --server. The file is read at each call, so that a renewed token"
+    " with the controller's listen.user_address as --server. The file is read at each call, so that a renewed token"
     " is used.",
     "--server-name NAME": "DNS name that the server must prove, such as region-a.global.fleet.example. Default: the"
     " host in --server.",

@@ -65,7 +65,7 @@ MODULES = {
     "stream/streams": "federation.peers",
     "supply-policy/supply-policies": "fleet.artifacts",
     "token/tokens": "trust.enrollment",
-    "tpm-maker/tpm-makers": "trust.endorsement",
+    "tpm-manufacturer/tpm-manufacturers": "trust.endorsement",
     "unapplied-batch/unapplied-batches": "federation.signing_keys",
     "unverified-node/unverified-nodes": "fleet.components",
     "verdict/verdicts": "fleet.artifacts",

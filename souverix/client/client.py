@@ -23,7 +23,7 @@ from souverix.client.contexts import Context
 from souverix.client.errors import ClientError, Refused, WaitedTooLong
 from souverix.dial.attempts import awaited
 from souverix.dial.dialer import Connection, Unreachable
-from souverix.dial.limits import piece_bytes, transit_s
+from souverix.dial.limits import chunk_bytes, transit_s
 from souverix.dial.routes import Route
 from souverix.v1 import command_pb2
 
@@ -328,9 +328,9 @@ class AsyncClient:
             limit_s = self.context.timeout_s + transit_s(handshake_s, 2 * request.ByteSize())
             if not hasattr(request, "request_id"):
                 begins_within_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
-        if getattr(request, "piece_bytes", None) == 0:
+        if getattr(request, "chunk_bytes", None) == 0:
             request = _copy(request)
-            request.piece_bytes = piece_bytes(handshake_s, MAX_PIECE_BYTES)
+            request.chunk_bytes = chunk_bytes(handshake_s, MAX_PIECE_BYTES)
         # On the wire, a single message is a stream of one, so that all methods can be called in the same way.
         kind = "stream_stream" if callable(request) else "unary_stream"
         start = getattr(connection.channel, kind)(

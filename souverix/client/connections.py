@@ -132,7 +132,7 @@ class Connections:
             )
         return (
             f"{route} uses TLS: prove your identity with `tls`, or with `token_file` and `ca` at the controller's"
-            " listen.people_address"
+            " listen.user_address"
         )
 
 

@@ -23,7 +23,7 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _REPEAT_LATER = "the message names the cause; repeat later"
 # Advice if the controller's answer contains no next step, by status and by reason.
 _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
-    "ABOVE_SEVERITY_LIMIT": "take a fixed release, or accept the risk with `souverixctl create exemption`",
+    "SEVERITY_LIMIT_EXCEEDED": "take a fixed release, or accept the risk with `souverixctl create exemption`",
     grpc.StatusCode.INVALID_ARGUMENT: "correct the input",
     grpc.StatusCode.NOT_FOUND: "`souverixctl get …` lists what this controller knows; recent writes at other"
     " controllers may not have arrived here yet",
@@ -42,8 +42,8 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     grpc.StatusCode.UNIMPLEMENTED: "this controller is of an earlier release, or does not serve this: compare the"
     " versions in `souverixctl --version` and `souverixctl federation status`",
     "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a token, and give it to `souverixctl auth join`",
-    "DOMAIN_OUT_OF_REACH": "use `server` to ask that domain's own controller, or one above it",
-    "HISTORY_OUT_OF_REACH": "choose a later time; `souverixctl get audit` lists earlier decisions",
+    "DOMAIN_OUT_OF_SCOPE": "use `server` to ask that domain's own controller, or one above it",
+    "HISTORY_UNAVAILABLE": "choose a later time; `souverixctl get audit` lists earlier decisions",
     "LINK_DOWN": "repeat when the link is up again (see `souverixctl federation status`), or use `server` to ask the"
     " controller on the other side of the link",
     "NOT_CURRENT": "`souverixctl federation status` shows what is out of reach; use `server` to ask the domain's own"

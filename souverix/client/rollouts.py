@@ -79,7 +79,7 @@ def describe_update(change: plan_pb2.VulnerabilityChange) -> str:
 
 def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
     """Says which vulnerabilities an update fixes, brings and keeps, and what is not known."""
-    samples = {"fixes": change.fixes, "brings": change.brings, "keeps": change.keeps}
+    samples = {"fixes": change.fixed, "brings": change.introduced, "keeps": change.remaining}
     lines = [f"{verb} {describe_sample(each)}" for verb, each in samples.items() if each.count]
     lines += [f"unknown: {reason}" for reason in change.unknown]
     return lines or ["no known vulnerability before or after"]

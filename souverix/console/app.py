@@ -107,7 +107,7 @@ PAGES_WITH_PAST = {
 }
 
 #: Reason of a refusal: a domain had too many nodes to be read back.
-PAST_TOO_WIDE = "PAST_TOO_WIDE"
+HISTORY_QUERY_TOO_LARGE = "HISTORY_QUERY_TOO_LARGE"
 
 _ERROR_PAGES = {
     StatusCode.UNIMPLEMENTED: ("This controller does not support this page", 404),
@@ -269,7 +269,7 @@ class Console:
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except Refused as refused:
-                    if refused.reason != PAST_TOO_WIDE:
+                    if refused.reason != HISTORY_QUERY_TOO_LARGE:
                         raise
                     domain = found["path_params"].get("domain", "")
                     return await domains.show_children(

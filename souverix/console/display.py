@@ -38,7 +38,17 @@ MODES: dict[int, ModeStyle] = {
 _TONES = {
     "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
     "warn": {"degraded", "drifting", "paused", "pending", "unusual", "medium"},
-    "bad": {"failed", "down", "stuck", "rolled back", "quarantined", "refused", "critical", "high"},
+    "bad": {
+        "failed",
+        "down",
+        "stuck",
+        "rolled back",
+        "quarantined",
+        "refused",
+        "rejected",
+        "critical",
+        "high",
+    },
 }
 
 _ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}

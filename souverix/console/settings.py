@@ -22,7 +22,7 @@ _Filled = Annotated[str, Rule("text that is not empty", bool)]
 class ControllerSection:
     """The controller whose fleet is shown."""
 
-    #: Its listeners for people with tokens (`listen.people_address`): one for each replica.
+    #: Its listeners for people with tokens (`listen.user_address`): one for each replica.
     addresses: Annotated[
         tuple[Address, ...], Rule("1 to 16 addresses", lambda given: 0 < len(given) <= 16)
     ]

@@ -225,7 +225,7 @@ class RouteTest:
             cure = f"{_SET_CLOCK}; otherwise replace the authority that has issued its certificate"
             return Fault(Step.CLOCK, cause, cure)
         if tls.chain_pem is None:
-            cure = "give a certificate; tokens go to the controller's listen.people_address"
+            cure = "give a certificate; tokens go to the controller's listen.user_address"
             return Fault(Step.IDENTITY, f"it requires a client certificate ({cause})", cure)
         return Fault(
             Step.IDENTITY,

@@ -139,8 +139,8 @@ def as_warnings(findings: Iterable[Finding]) -> list[Finding]:
 
 def link_role(answer: Answer, cure: str) -> Finding:
     """The `check_role` of machines: whether the listener would accept their link. `cure` is that of a refusal."""
-    if answer.link.refusal:
-        return Finding(Step.ROLE, Outcome.FAILED, answer.link.refusal, cure)
+    if answer.link.rejection:
+        return Finding(Step.ROLE, Outcome.FAILED, answer.link.rejection, cure)
     if answer.HasField("standby"):
         leader = answer.standby.leader_address or "not known there"
         return Finding(Step.ROLE, Outcome.UNTESTED, f"this is a standby; the leader is {leader}")

@@ -57,7 +57,7 @@ def transit_s(handshake_s: float, size_bytes: int) -> float:
     return handshake_s * (1 + size_bytes / HANDSHAKE_BYTES)
 
 
-def piece_bytes(handshake_s: float, max_bytes: int) -> int:
+def chunk_bytes(handshake_s: float, max_bytes: int) -> int:
     """Returns a size of messages of which one arrives at least every few seconds on such a link."""
     carried_bytes = int(4 * HANDSHAKE_BYTES / max(handshake_s, 0.001))
     return min(max(carried_bytes, HANDSHAKE_BYTES), max_bytes)

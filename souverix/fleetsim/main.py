@@ -79,7 +79,7 @@ MAX_LOGGED = 100
     help="With --register: a label for all nodes. Repeatable.",
 )
 @click.option(
-    "--authority",
+    "--ca-dir",
     type=click.Path(path_type=Path),
     metavar="DIR",
     help="With --tls: the directory of the domain's authority (ca.pem, ca-key.pem in clear), which issues the "
@@ -96,7 +96,7 @@ def main(
     registers: bool,
     tags: tuple[str, ...],
     labels: dict[str, str],
-    authority: Path | None,
+    ca_dir: Path | None,
     config: Path | None,
     log_level: str,
     **options: Any,
@@ -134,9 +134,9 @@ def main(
         if (tags or labels) and not registers:
             raise SettingsInvalid("nodes cannot set their own tags or labels: add --register")
         settings = load_settings(config, options, "controllers")
-        if (settings.tls is None) != (authority is None):
+        if (settings.tls is None) != (ca_dir is None):
             raise SettingsInvalid(
-                "--tls and --authority go together: by TLS each simulated node needs a certificate of its own"
+                "--tls and --ca-dir go together: by TLS each simulated node needs a certificate of its own"
             )
         nodes = node_names(prefix, count)
         spec = node_pb2.NodeSpec(
@@ -155,7 +155,7 @@ def main(
             registered_spec=spec if registers else None,
             echo=click.echo,
             tls=settings.tls.certificate.parent if settings.tls else None,
-            authority=authority,
+            authority=ca_dir,
         )
         asyncio.run(run_fleet(fleet))
 

@@ -433,10 +433,10 @@ class Agent:
             desired_state_digest=self._applier.desired_state_digest,
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
-            takes_tunnels=self._tunnels is not None,
-            takes_upcoming=self._components.is_used and not self._settings.connect_interval_s,
+            supports_tunnels=self._tunnels is not None,
+            supports_upcoming=self._components.is_used and not self._settings.connect_interval_s,
             pin_successions_digest=self._successions.digest() if self._components.is_used else None,
-            takes_replicas=self._learn is not None,
+            supports_replicas=self._learn is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
         if self._settings.connect_interval_s:

@@ -171,10 +171,10 @@ def join(
             click.echo("its agent runs already")
             return
         click.echo(f"start the agent with: souverix-node run --config {config}")
-        if settings.updates_by_service:
+        if settings.use_updater_service:
             click.echo(f"and its updates with: systemctl enable --now {UPDATES_UNIT}")
         return
-    if options["updaters"] and settings.updates_by_service:
+    if options["updaters"] and settings.use_updater_service:
         start_service(UPDATES_UNIT, config, restart=True)
     _wait_until_linked(state_dir)
     click.echo(f"{UNIT} runs, and has reached its controller")
@@ -229,7 +229,7 @@ def _missing_settings(
                     f"{config} has other [applications]: allow the updaters there"
                 )
         if is_service(config):  # The agent's own unit may install nothing.
-            defaults["updates_by_service"] = True
+            defaults["use_updater_service"] = True
     return {
         name: stated.get(name) or value for name, value in defaults.items() if name not in present
     }

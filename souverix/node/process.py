@@ -93,7 +93,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 asyncio.TaskGroup() as tasks,
             ):
                 renew: Renew = keep_pause
-                if settings.takes_components and not settings.updates_by_service and settings_file:
+                if settings.takes_components and not settings.use_updater_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     to_server, addresses = certificate.agent_tls, book.controllers

@@ -162,7 +162,7 @@ class Settings:
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
     #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
     #: starts this process.
-    updates_by_service: bool = False
+    use_updater_service: bool = False
     #: With keys in a TPM: the directory on tmpfs for files with secrets. An updating service adds "-updates" to it.
     #: Empty: /run/NAME-secrets, where NAME is that of the state directory.
     secrets_directory: SecretsDirectory = ""

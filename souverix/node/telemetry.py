@@ -29,14 +29,14 @@ AGENT_METRICS = (BACKLOG, LINKED)
 CARRIED = Metric(
     "souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay"
 )
-KEPT_REPORTS = Metric(
+BUFFERED_REPORTS = Metric(
     "souverix.relay.kept.reports",
     "gauge",
     "{report}",
     "Reports that the relay stores for an unreachable controller",
 )
 KEPT_BYTES = Metric("souverix.relay.kept.size", "gauge", "By", "Size of the stored reports")
-RELAY_METRICS = (CARRIED, KEPT_REPORTS, KEPT_BYTES)
+RELAY_METRICS = (CARRIED, BUFFERED_REPORTS, KEPT_BYTES)
 
 
 def start_telemetry(

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from souverix.dial.dialer import Connection, Dialer, Unreachable
-from souverix.dial.limits import piece_bytes
+from souverix.dial.limits import chunk_bytes
 from souverix.payloads.delta_codec import MAX_BYTES
 from souverix.payloads.errors import (
     NoRoom,
@@ -142,7 +142,7 @@ async def _messages(
     """Yields the messages of one paced download. Raises `grpc.aio.AioRpcError`."""
     stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
     # A handshake has two round trips or more.
-    window = ReceiveWindow(offset, connection.handshake_s / 2, limits.piece_bytes, time.monotonic())
+    window = ReceiveWindow(offset, connection.handshake_s / 2, limits.chunk_bytes, time.monotonic())
     first = window.grant()
     first.digest, first.offset = digest, offset
     call, has_begun = stub.DownloadPayloadPaced(), False
@@ -159,9 +159,9 @@ async def _messages(
         # gRPC reports INTERNAL if a refusal overtakes the first write. The unpaced call tells the real status.
         if has_begun or error.code() is not grpc.StatusCode.INTERNAL:
             raise
-    max_bytes = piece_bytes(connection.handshake_s, limits.piece_bytes or PIECE_BYTES)
+    max_bytes = chunk_bytes(connection.handshake_s, limits.chunk_bytes or PIECE_BYTES)
     request = payload_pb2.DownloadPayloadRequest(
-        digest=digest, offset=offset, piece_bytes=max_bytes
+        digest=digest, offset=offset, chunk_bytes=max_bytes
     )
     async for message in stub.DownloadPayload(request):
         yield message

@@ -17,7 +17,7 @@ class PayloadError(Exception):
 class PayloadAbsent(PayloadError):
     """Nobody on the way up has the payload. Somebody must upload it."""
 
-    code, reason = grpc.StatusCode.NOT_FOUND, "PAYLOAD_ABSENT"
+    code, reason = grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND"
 
 
 class PayloadUnavailable(PayloadError):
@@ -33,10 +33,10 @@ class PayloadPostponed(PayloadUnavailable):
 class PayloadDamaged(PayloadError):
     """The content does not match the digest, and was given up. Begin again."""
 
-    code, reason = grpc.StatusCode.DATA_LOSS, "PAYLOAD_DAMAGED"
+    code, reason = grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT"
 
 
 class NoRoom(PayloadError):
     """The disk, or the limit for payloads, has too little space. Somebody must make room."""
 
-    code, reason = grpc.StatusCode.RESOURCE_EXHAUSTED, "PAYLOAD_NO_ROOM"
+    code, reason = grpc.StatusCode.RESOURCE_EXHAUSTED, "PAYLOAD_NO_SPACE"

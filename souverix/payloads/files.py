@@ -93,7 +93,7 @@ class PartialFile:
 
     def __init__(self, path: Path, digest: str) -> None:
         self.digest = digest
-        self.held_bytes = 0
+        self.stored_bytes = 0
         self._path = path
         self._hasher = hashlib.sha256()
         _make_directory(path.parent)
@@ -101,11 +101,11 @@ class PartialFile:
         self._file.seek(0)
         while data := self._file.read(PIECE_BYTES):
             self._hasher.update(data)
-            self.held_bytes += len(data)
+            self.stored_bytes += len(data)
 
     def append(self, data: bytes, size_bytes: int) -> None:
         """Adds the next bytes of a payload of this size. Raises `NoRoom` if the rest does not fit on the disk."""
-        remaining_bytes, free_bytes = size_bytes - self.held_bytes, _free_bytes(self._path.parent)
+        remaining_bytes, free_bytes = size_bytes - self.stored_bytes, _free_bytes(self._path.parent)
         if remaining_bytes + RESERVED_BYTES > free_bytes:
             raise NoRoom(_too_large(remaining_bytes, free_bytes, self._path.parent))
         left = memoryview(data)
@@ -115,9 +115,9 @@ class PartialFile:
                 self._hasher.update(left[:written])
                 # The disk begins to write now, not only when `finish` waits for it.
                 os.posix_fadvise(
-                    self._file.fileno(), self.held_bytes, written, os.POSIX_FADV_DONTNEED
+                    self._file.fileno(), self.stored_bytes, written, os.POSIX_FADV_DONTNEED
                 )
-                self.held_bytes += written
+                self.stored_bytes += written
                 left = left[written:]
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -141,7 +141,7 @@ class PartialFile:
     def close(self) -> None:
         """Closes the file. If it is not finished, it can be continued later."""
         self._file.close()
-        if not self.held_bytes:
+        if not self.stored_bytes:
             self.discard()
 
 
@@ -237,8 +237,10 @@ class PayloadStore:
     def excess_bytes(self, size_bytes: int) -> int:
         """Returns how much must be removed so that so many bytes fit. Not positive: nothing."""
         _make_directory(self.directory)
-        held_bytes = sum(status.st_size for _, status in stat_files(self.directory, "*/*"))
-        room_bytes = min(self._max_bytes - held_bytes, _free_bytes(self.directory) - RESERVED_BYTES)
+        stored_bytes = sum(status.st_size for _, status in stat_files(self.directory, "*/*"))
+        room_bytes = min(
+            self._max_bytes - stored_bytes, _free_bytes(self.directory) - RESERVED_BYTES
+        )
         return size_bytes - room_bytes
 
     def make_room(self, size_bytes: int, in_use: Container[str]) -> None:

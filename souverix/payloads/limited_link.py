@@ -71,19 +71,19 @@ class LimitedLink:
 
         Raises `PayloadPostponed` if a limit forbids it, and `OSError`.
         """
-        obstacle = self._budget.obstacle(datetime.now(UTC))
+        blocker = self._budget.blocker(datetime.now(UTC))
         await self._save(self._saved.waits, SAVE_EVERY_BYTES if size_bytes else 1)
-        if obstacle:
-            raise PayloadPostponed(obstacle)
+        if blocker:
+            raise PayloadPostponed(blocker)
         if size_bytes:
             await asyncio.sleep(self._budget.carried(size_bytes, time.monotonic()))
 
     async def check(self, digest: str) -> None:
         """Raises `PayloadPostponed` if a limit forbids to fetch a payload now, and `OSError`."""
-        obstacle = self._budget.obstacle(datetime.now(UTC))
-        await self._save(f"{digest}: {obstacle}" if obstacle else "", SAVE_EVERY_BYTES)
-        if obstacle:
-            raise PayloadPostponed(obstacle)
+        blocker = self._budget.blocker(datetime.now(UTC))
+        await self._save(f"{digest}: {blocker}" if blocker else "", SAVE_EVERY_BYTES)
+        if blocker:
+            raise PayloadPostponed(blocker)
 
     async def _save(self, waits: str, min_bytes: int) -> None:
         """Writes the usage down if it is another day, something else waits, or so many bytes more were carried."""

@@ -32,7 +32,7 @@ class LinkLimits:
     ] = ""
 
     @property
-    def piece_bytes(self) -> int:
+    def chunk_bytes(self) -> int:
         """Size of the pieces in which a payload should arrive: four a second. 0: as large as possible."""
         return math.ceil(self.max_kib_per_s * KIB / 4)
 
@@ -52,7 +52,7 @@ class LinkBudget:
         #: When the link would have carried everything so far at the highest rate allowed.
         self._free_s = 0.0
 
-    def obstacle(self, now: datetime) -> str:
+    def blocker(self, now: datetime) -> str:
         """Returns why no payload may be fetched now, and until when, for people; empty if it may."""
         self._begin_day(now)
         max_mib = self._limits.max_mib_per_day

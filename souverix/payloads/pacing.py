@@ -59,7 +59,7 @@ class ReceiveWindow:
 
     def grant(self) -> Grant:
         """Returns the message that tells the sender."""
-        return Grant(end=self.end, piece_bytes=min(self._piece_bytes, self._max_piece_bytes))
+        return Grant(end=self.end, chunk_bytes=min(self._piece_bytes, self._max_piece_bytes))
 
     def arrived(self, position: int, size_bytes: int, now_s: float) -> bool:
         """Notes that a payload of this size has arrived up to `position`. Returns whether a new grant is due."""
@@ -96,7 +96,7 @@ async def paced(pieces: Pieces, grant: Grant, later: AsyncIterator[Grant]) -> Pi
             while at < len(piece.data):
                 while (room_bytes := grant.end - piece.offset - at) <= 0:
                     grant = await next_grant(later)
-                size_bytes = min(max(grant.piece_bytes, MIN_PIECE_BYTES), room_bytes)
+                size_bytes = min(max(grant.chunk_bytes, MIN_PIECE_BYTES), room_bytes)
                 # A slice of everything is the same object, so receivers on fast links still share their pieces.
                 yield Piece(piece.offset + at, piece.data[at : at + size_bytes], piece.size_bytes)
                 at += size_bytes

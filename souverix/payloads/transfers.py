@@ -65,10 +65,10 @@ async def fill(draft: PartialFile, source: Source) -> AsyncGenerator[int]:
     """
     size_bytes = 0
     try:
-        async with aclosing(source(draft.digest, draft.held_bytes)) as pieces:
+        async with aclosing(source(draft.digest, draft.stored_bytes)) as pieces:
             async for piece in pieces:
                 size_bytes = piece.size_bytes
-                if draft.held_bytes + len(piece.data) > size_bytes:
+                if draft.stored_bytes + len(piece.data) > size_bytes:
                     raise PayloadDamaged(f"{draft.digest} has only {size_bytes} bytes")
                 if piece.data:
                     await on_disk(draft.append, piece.data, size_bytes)
@@ -76,8 +76,8 @@ async def fill(draft: PartialFile, source: Source) -> AsyncGenerator[int]:
     except PayloadDamaged:
         draft.discard()
         raise
-    if draft.held_bytes < size_bytes:
-        raise PayloadUnavailable(f"{draft.digest} ended at byte {draft.held_bytes}")
+    if draft.stored_bytes < size_bytes:
+        raise PayloadUnavailable(f"{draft.digest} ended at byte {draft.stored_bytes}")
 
 
 class _Transfer:
@@ -86,14 +86,14 @@ class _Transfer:
     def __init__(self) -> None:
         #: 0: not known yet.
         self.size_bytes = 0
-        self.held_bytes = 0
+        self.stored_bytes = 0
         self._error: PayloadError | None = None
         self._ended = False
         self._changed = asyncio.Event()
 
-    def advance(self, size_bytes: int, held_bytes: int) -> None:
+    def advance(self, size_bytes: int, stored_bytes: int) -> None:
         """Notes that more has arrived."""
-        self.size_bytes, self.held_bytes = size_bytes, held_bytes
+        self.size_bytes, self.stored_bytes = size_bytes, stored_bytes
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -104,7 +104,7 @@ class _Transfer:
 
     async def wait_beyond(self, position: int) -> None:
         """Waits until more than `position` bytes have arrived, or all. Raises the `PayloadError` that ended it."""
-        while not self._ended and self.held_bytes <= position:
+        while not self._ended and self.stored_bytes <= position:
             await self._changed.wait()
         if self._error is not None:
             raise self._error
@@ -166,13 +166,15 @@ class Payloads:
         """Returns how much of a payload is here. Raises `OSError`."""
         stored = await on_disk(self.store.stat, digest)
         transfer = self._transfers.get(digest)
-        payload = payload_pb2.Payload(digest=digest, held_bytes=stored.size_bytes if stored else 0)
+        payload = payload_pb2.Payload(
+            digest=digest, stored_bytes=stored.size_bytes if stored else 0
+        )
         if stored is not None and stored.place != ARRIVING:
             payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
             payload.size_bytes = stored.size_bytes
             payload.uploaded = stored.place == KEPT
         elif transfer is not None:
-            payload.state = payload_pb2.PAYLOAD_STATE_ARRIVING
+            payload.state = payload_pb2.PAYLOAD_STATE_PARTIAL
             payload.size_bytes = transfer.size_bytes
         else:
             payload.state = payload_pb2.PAYLOAD_STATE_ABSENT
@@ -211,7 +213,7 @@ class Payloads:
 
         Raises `NoRoom`, `OSError`.
         """
-        remaining_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
+        remaining_bytes = sum(payload.size_bytes - payload.stored_bytes for payload in coming)
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
             await self._make_room(remaining_bytes, [payload.digest for payload in coming])
@@ -237,11 +239,11 @@ class Payloads:
         """Returns once a payload is stored here. `read` can end before that. Raises `PayloadError`."""
         await self._arrival(digest).wait_beyond(sys.maxsize)
 
-    async def read(self, digest: str, offset: int, piece_bytes: int = 0) -> Pieces:
+    async def read(self, digest: str, offset: int, chunk_bytes: int = 0) -> Pieces:
         """Yields a payload from an offset on; the first piece has no data. Raises `PayloadError`, `OSError`.
 
         The last piece is sent only after the whole content was verified: nobody gets damaged content without an error.
-        `piece_bytes` is as in the request for a download.
+        `chunk_bytes` is as in the request for a download.
         """
         if self.downloads >= MAX_READERS:
             raise PayloadUnavailable(f"{MAX_READERS} payloads are being sent, as many as possible")
@@ -250,8 +252,8 @@ class Payloads:
             transfer = self._arrival(digest)
             await transfer.wait_beyond(0)
             with await self._open(digest, transfer) as file:
-                piece_bytes = max(piece_bytes or PIECE_BYTES, MIN_PIECE_BYTES)
-                async for piece in self._pieces(digest, transfer, file, offset, piece_bytes):
+                chunk_bytes = max(chunk_bytes or PIECE_BYTES, MIN_PIECE_BYTES)
+                async for piece in self._pieces(digest, transfer, file, offset, chunk_bytes):
                     yield piece
         finally:
             self._readers -= Counter([digest])
@@ -267,7 +269,7 @@ class Payloads:
             raise PayloadUnavailable(f"{digest} was deleted") from error
 
     async def _pieces(
-        self, digest: str, transfer: _Transfer, file: BinaryIO, offset: int, piece_bytes: int
+        self, digest: str, transfer: _Transfer, file: BinaryIO, offset: int, chunk_bytes: int
     ) -> Pieces:
         size_bytes, position, hasher = transfer.size_bytes, 0, hashlib.sha256()
         if offset > size_bytes:
@@ -282,9 +284,9 @@ class Payloads:
                 break
             fresh = data[max(0, offset - position) :]
             position += len(data)
-            for at in range(0, len(fresh), piece_bytes):
+            for at in range(0, len(fresh), chunk_bytes):
                 yield last
-                last = Piece(position - len(fresh) + at, fresh[at : at + piece_bytes], size_bytes)
+                last = Piece(position - len(fresh) + at, fresh[at : at + chunk_bytes], size_bytes)
         if f"sha256:{hasher.hexdigest()}" != digest:
             _log.error("payload is corrupt; deleting it", extra={"digest": digest})
             await on_disk(self.store.delete, digest, file)
@@ -357,10 +359,10 @@ class Payloads:
             with closing(await on_disk(self.store.draft, digest)) as draft:
                 async with aclosing(fill(draft, source)) as steps:
                     async for size_bytes in steps:
-                        self._remaining_bytes[digest] = size_bytes - draft.held_bytes
+                        self._remaining_bytes[digest] = size_bytes - draft.stored_bytes
                         if not transfer.size_bytes:
                             await self.make_room()
-                        transfer.advance(size_bytes, draft.held_bytes)
+                        transfer.advance(size_bytes, draft.stored_bytes)
                 await on_disk(self.store.finish, draft, place)
         finally:
             del self._remaining_bytes[digest]

@@ -60,7 +60,7 @@ _UNSUPPORTED = (0x081, 0x083, 0x084, 0x087, 0x08A, 0x095, 0x096, 0x0A6)
 
 
 class EndorsementKey(NamedTuple):
-    """A key by which a TPM is known. `certificate` is the maker's, in DER, or empty. `type` is such as "rsa2048"."""
+    """A key by which a TPM is known. `certificate` is the manufacturer's, in DER, or empty. `type` is such as "rsa2048"."""
 
     public: Public
     certificate: bytes
@@ -335,7 +335,7 @@ def _policy_session(connection: Connection, hash_name: str, profile: Endorsement
 
 
 def _certificate(connection: Connection, index: int) -> bytes:
-    """The certificate at the NV index, without the padding that some makers add. Empty if there is none."""
+    """The certificate at the NV index, without the padding that some manufacturers add. Empty if there is none."""
     if connection.handles(index, 1) != [index]:
         return b""
     public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).sized())

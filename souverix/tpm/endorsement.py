@@ -1,4 +1,4 @@
-"""Names an endorsement key, and follows its certificate to the root of a maker.
+"""Names an endorsement key, and follows its certificate to the root of a manufacturer.
 
 Source: TCG EK Credential Profile for TPM 2.0. The verifiers of `cryptography` apply the rules of the web, which such
 certificates and their authorities do not follow. A node supplies only its own certificate; each authority comes from an
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 #: The extended key usage tcg-kp-EKCertificate.
 ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")
 
-#: Most certificates of one maker. It bounds the signatures that are checked for a stranger.
+#: Most certificates of one manufacturer. It bounds the signatures that are checked for a stranger.
 MAX_AUTHORITIES: Final = 64
 
 #: What `cryptography` raises for a certificate or a key that cannot be used.
@@ -42,8 +42,8 @@ def read_certificate(stored: bytes) -> x509.Certificate:
     return x509.load_der_x509_certificate(stored)
 
 
-class MakerAuthorities:
-    """The roots and the intermediate authorities of a maker."""
+class ManufacturerAuthorities:
+    """The roots and the intermediate authorities of a manufacturer."""
 
     def __init__(self, pem: str) -> None:
         """Raises `ValueError` unless each certificate is that of an authority, and leads to a root among them."""
@@ -53,7 +53,9 @@ class MakerAuthorities:
         except UNUSABLE as error:
             raise ValueError("has no certificate in PEM, or a damaged one") from error
         if len(names) > MAX_AUTHORITIES:
-            raise ValueError(f"has more than {MAX_AUTHORITIES} certificates; make two makers of it")
+            raise ValueError(
+                f"has more than {MAX_AUTHORITIES} certificates; make two manufacturers of it"
+            )
         #: For each authority: itself, and those above it up to its root.
         self._chains = {each: [each] for each in names if _is_issued_by(each, each)}
         #: The subject of each root, by the SHA-256 of its certificate.

@@ -132,7 +132,7 @@ class Authority:
         chain = verify_authorities(certificates, roots, at)
         if key.public_key() != chain[0].public_key():
             raise CertificateRefused(
-                Reason.KEY_UNFIT, f"the key is not that of {identity_of(chain[0])}"
+                Reason.KEY_UNSUPPORTED, f"the key is not that of {identity_of(chain[0])}"
             )
         return cls(key, chain)
 
@@ -162,7 +162,7 @@ class Authority:
         life = life or LEAF_LIFETIMES[kind]
         if not timedelta(0) < life <= MAX_LEAF_LIFETIME:
             raise CertificateRefused(
-                Reason.OUT_OF_REACH,
+                Reason.OUT_OF_SCOPE,
                 f"a leaf lives at most {MAX_LEAF_LIFETIME.days} days, not {life}",
             )
         serving = kind in (Kind.CONTROLLER, Kind.RELAY)
@@ -188,14 +188,14 @@ class Authority:
         at: datetime,
         *,
         life: timedelta = AUTHORITY_LIFETIME,
-        also_names: Sequence[str] = (),
+        permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issues the certificate of the authority of a domain below this one.
 
         A root also issues that of its own domain. The new authority may name servers only below the domain's own DNS
-        name and below `also_names`. Without `may_delegate` it can have no authorities below it. `renewed_from` is an
+        name and below `permit_dns`. Without `may_delegate` it can have no authorities below it. `renewed_from` is an
         earlier certificate for the same key. Raises `NameInvalid`, `CertificateRefused`.
         """
         own = self.identity
@@ -204,11 +204,11 @@ class Authority:
             raise NameInvalid(f"{domain} is {' > '.join(self.path)} itself, not below it")
         if isinstance(self.key, NamedKey) and public_key == self.key.public_key():
             raise CertificateRefused(
-                Reason.KEY_UNFIT,
+                Reason.KEY_UNSUPPORTED,
                 f"this is the key of {own}: name another object in the PKCS#11 URI",
             )
         path = self.path if domain == own.domain else (*self.path, domain)
-        permitted = [dns_name_of(path, own.trust_domain), *map(checked_dns_name, also_names)]
+        permitted = [dns_name_of(path, own.trust_domain), *map(checked_dns_name, permit_dns)]
         self._check_permitted(permitted)
         extensions = [
             x509.BasicConstraints(True, None if may_delegate else 0),
@@ -229,7 +229,7 @@ class Authority:
             public_key,
             identity_of(like).domain,
             at,
-            also_names=(permitted_dns_names(like) or ())[1:],
+            permit_dns=(permitted_dns_names(like) or ())[1:],
             may_delegate=constraints is None or constraints.path_length != 0,
             renewed_from=like if public_key == like.public_key() else None,
         )
@@ -303,7 +303,7 @@ def requested_key(request: bytes) -> EllipticCurvePublicKey:
         raise CertificateRefused(Reason.MALFORMED, f"no certificate request: {error}") from error
     if not signed:
         raise CertificateRefused(
-            Reason.KEY_UNFIT, "the request is not signed by the key that it is for"
+            Reason.KEY_UNSUPPORTED, "the request is not signed by the key that it is for"
         )
     return key
 
@@ -410,6 +410,6 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
 def _checked_key(key: object) -> EllipticCurvePublicKey:
     if not is_tls_key(key) or not isinstance(key, EllipticCurvePublicKey):
         raise CertificateRefused(
-            Reason.KEY_UNFIT, "certificates are made for ECDSA P-256 keys only"
+            Reason.KEY_UNSUPPORTED, "certificates are made for ECDSA P-256 keys only"
         )
     return key

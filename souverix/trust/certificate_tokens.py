@@ -63,7 +63,9 @@ def verify_signed(token: str, certificate: bytes, domain: str, now: datetime) ->
     """
     public = parse_der(certificate).public_key()
     if not isinstance(public, EllipticCurvePublicKey) or not is_tls_key(public):
-        raise CertificateRefused(Reason.KEY_UNFIT, "the key of the certificate is not ECDSA P-256")
+        raise CertificateRefused(
+            Reason.KEY_UNSUPPORTED, "the key of the certificate is not ECDSA P-256"
+        )
     key = jwt.PyJWK(ECAlgorithm.to_jwk(public, as_dict=True), _ALGORITHM)
     rules = TokenRules(
         provider=_OWNER,

@@ -285,13 +285,13 @@ def _check_authorities(chain: Sequence[x509.Certificate], at: datetime) -> None:
         check_time(authority, at)
         if owner.trust_domain != trust_domain:
             raise CertificateRefused(
-                Reason.OUT_OF_REACH, f"{owner} issued for trust domain {trust_domain}"
+                Reason.OUT_OF_SCOPE, f"{owner} issued for trust domain {trust_domain}"
             )
         constraints = extension_of(authority, x509.BasicConstraints)
         limit = constraints.path_length if constraints is not None else None
         if limit is not None and depth > limit:
             raise CertificateRefused(
-                Reason.OUT_OF_REACH,
+                Reason.OUT_OF_SCOPE,
                 f"{owner} may have {limit} authorities below it, and {depth} are in the chain",
             )
         for below in chain[:depth]:
@@ -378,13 +378,13 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         raise CertificateRefused(Reason.NOT_A_LEAF, f"{identity} is not meant for clients of TLS")
     if not has_tls_key(certificate):
-        raise CertificateRefused(Reason.KEY_UNFIT, f"{identity} has no ECDSA P-256 key")
+        raise CertificateRefused(Reason.KEY_UNSUPPORTED, f"{identity} has no ECDSA P-256 key")
 
 
 def _check_names(leaf: x509.Certificate, identity: Identity, owner: Identity) -> None:
     if (identity.trust_domain, identity.domain) != (owner.trust_domain, owner.domain):
         raise CertificateRefused(
-            Reason.OUT_OF_REACH,
+            Reason.OUT_OF_SCOPE,
             f"{identity} was issued by {owner}, which names members of {owner.domain} only",
         )
 
@@ -423,7 +423,7 @@ def _check_permitted(
         return
     if names is None or not all(is_permitted(name, permitted) for name in names):
         raise CertificateRefused(
-            Reason.OUT_OF_REACH,
+            Reason.OUT_OF_SCOPE,
             f"{identity_of(authority)} may name servers below {', '.join(permitted)} only, and "
             f"{identity_of(certificate)} names {', '.join(names or ['any'])}",
         )

@@ -97,6 +97,6 @@ def check_domain_key(
     owner = chain.identity
     if (owner.kind, owner.domain) != (Kind.CONTROLLER, holder) or set(chain.path) - set(path):
         raise CertificateRefused(
-            Reason.OUT_OF_REACH, f"the certificate is of {owner}, from {'/'.join(chain.path)}"
+            Reason.OUT_OF_SCOPE, f"the certificate is of {owner}, from {'/'.join(chain.path)}"
         )
     return chain

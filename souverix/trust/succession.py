@@ -158,21 +158,23 @@ def write_credentials(files: TrustFiles, before: Credentials, after: Credentials
 
 
 def certificate_id(certificate: x509.Certificate) -> bytes:
-    """Returns the id by which `HeldTrust` names a certificate."""
+    """Returns the id by which `InstalledTrust` names a certificate."""
     return certificate.fingerprint(hashes.SHA256())[:ID_BYTES]
 
 
-def held_by(credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()) -> trust_pb2.HeldTrust:
+def held_by(
+    credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()
+) -> trust_pb2.InstalledTrust:
     """Returns what a holder tells its controller about its roots and authorities."""
     above = (each for each in credentials.certificates[1:] if each not in credentials.roots)
-    return trust_pb2.HeldTrust(
+    return trust_pb2.InstalledTrust(
         roots=map(certificate_id, credentials.roots),
         authorities=map(certificate_id, above),
         withdrawn_keys=_id_of_keys(withdrawn_keys),
     )
 
 
-def holds(held: trust_pb2.HeldTrust, bundle: trust_pb2.TrustBundle) -> bool:
+def holds(held: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
     """Tells whether a holder has the roots, authorities and withdrawn keys of a bundle, and no others."""
     roots, authorities = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in each]
@@ -185,9 +187,9 @@ def holds(held: trust_pb2.HeldTrust, bundle: trust_pb2.TrustBundle) -> bool:
     )
 
 
-def bounded(held: trust_pb2.HeldTrust) -> trust_pb2.HeldTrust:
+def bounded(held: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:
     """Returns no more of what a holder has told than an honest one can tell."""
-    return trust_pb2.HeldTrust(
+    return trust_pb2.InstalledTrust(
         roots=[each[:ID_BYTES] for each in held.roots[:MAX_ROOTS]],
         authorities=[each[:ID_BYTES] for each in held.authorities[:MAX_CHAIN]],
         withdrawn_keys=held.withdrawn_keys[:ID_BYTES],

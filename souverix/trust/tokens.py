@@ -292,13 +292,13 @@ def _principal_of(claims: Mapping[str, Any], rules: TokenRules) -> str:
     principal = _principal(KIND, claims[rules.name_claim], rules)
     if principal is None:
         raise TokenRefused(
-            TokenReason.NAMES_NOBODY,
+            TokenReason.IDENTITY_MISSING,
             f"claim {rules.name_claim!r} is not a name of letters, digits and {SIGNS}, at most {MAX_NAME} with the "
             "provider's; configure another name_claim",
         )
     if rules.name_claim == _EMAIL and claims.get(_EMAIL_VERIFIED) is not True:
         raise TokenRefused(
-            TokenReason.NAMES_NOBODY,
+            TokenReason.IDENTITY_MISSING,
             f"the provider has not verified the address (claim {_EMAIL_VERIFIED}): anybody could claim it",
         )
     return principal
@@ -335,7 +335,7 @@ def _end(claims: Mapping[str, Any], rules: TokenRules, principal: str, now: date
         )
     if not timedelta() < end - issued <= rules.max_life:
         raise TokenRefused(
-            TokenReason.LIFE_TOO_LONG,
+            TokenReason.LIFETIME_TOO_LONG,
             f"the token of {principal} lasts {end - issued}; at most {rules.max_life} is accepted",
         )
     if now > end + rules.clock_skew:

@@ -107,7 +107,7 @@ class Endpoint:
 
     async def _send_grant(self) -> None:
         due = self._window.grant()
-        grant = TunnelGrant(total_bytes=due.end, piece_bytes=due.piece_bytes)
+        grant = TunnelGrant(total_bytes=due.end, chunk_bytes=due.chunk_bytes)
         await self._stream.send(TunnelFrame(grant=grant))
 
     async def _send(self) -> None:
@@ -120,8 +120,8 @@ class Endpoint:
                 while (room_bytes := self._grant.total_bytes - sent_bytes - at) <= 0:
                     self._granted.clear()
                     await self._granted.wait()
-                piece_bytes = max(self._grant.piece_bytes, MIN_PIECE_BYTES)
-                piece = data[at : at + min(room_bytes, piece_bytes, PIECE_BYTES)]
+                chunk_bytes = max(self._grant.chunk_bytes, MIN_PIECE_BYTES)
+                piece = data[at : at + min(room_bytes, chunk_bytes, PIECE_BYTES)]
                 await self._stream.send(TunnelFrame(data=piece))
                 at += len(piece)
             sent_bytes += at

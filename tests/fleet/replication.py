@@ -94,7 +94,7 @@ def assert_log_verifies(at: Controller) -> None:
     """Checks the hash chains and signatures of all streams."""
     *streams, last = at.api.VerifyAudit(audit_pb2.VerifyAuditRequest(all_lanes=True))
     assert last.summary.events > 0
-    assert last.summary.faulty_streams == 0, streams
+    assert last.summary.corrupt_streams == 0, streams
 
 
 @contextmanager

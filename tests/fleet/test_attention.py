@@ -42,7 +42,7 @@ def test_drift_is_acknowledged_upstream_and_ends_with_its_cause(fleet: Fleet) ->
 
 
 def test_many_offline_nodes_are_one_item(fleet: Fleet) -> None:
-    root, settings = fleet.root, {"attention.group_above": 2}
+    root, settings = fleet.root, {"attention.group_threshold": 2}
     root.configure(settings)
     root.restart()
     zone = fleet.add_controller("zone", settings=settings)
@@ -67,22 +67,25 @@ def test_snoozing_a_partition_does_not_hide_the_next_one(fleet: Fleet) -> None:
 
     fleet.partition(zone)
     fleet.advance(seconds=15)
-    [child], [parent] = root.attention("CONTROLLER_CUT_OFF"), zone.attention("CONTROLLER_CUT_OFF")
+    [child], [parent] = (
+        root.attention("CONTROLLER_DISCONNECTED"),
+        zone.attention("CONTROLLER_DISCONNECTED"),
+    )
     assert (child.domain, child.resource) == ("global", "controllers/zone-control")
     assert child.node_count == 1
     assert (parent.domain, parent.resource) == ("zone", "controllers/global-control")
 
     root.ctl(f"set attention {child.id} --state snoozed --duration 1h --reason roadworks")
-    assert not root.attention("CONTROLLER_CUT_OFF")
+    assert not root.attention("CONTROLLER_DISCONNECTED")
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert not zone.attention("CONTROLLER_CUT_OFF")
-    assert not root.attention("CONTROLLER_CUT_OFF")
+    assert not zone.attention("CONTROLLER_DISCONNECTED")
+    assert not root.attention("CONTROLLER_DISCONNECTED")
 
     fleet.partition(zone)
     fleet.advance(seconds=15)
-    assert len(root.attention("CONTROLLER_CUT_OFF")) == 1
+    assert len(root.attention("CONTROLLER_DISCONNECTED")) == 1
 
 
 def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:

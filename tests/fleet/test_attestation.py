@@ -21,7 +21,7 @@ def test_a_changed_file_quarantines_the_node_until_it_is_verified_again(fleet: F
 
     measured.write_text("mode = open\n")
     failed = root.ctl("create attestation edge-1 --wait", code=ExitCode.FAILED)
-    assert "NOT_AS_PINNED" in failed.out
+    assert "BASELINE_MISMATCH" in failed.out
     assert str(measured) in failed.out
     fleet.advance(seconds=3)
     assert root.node_ids("phase = QUARANTINED") == ["edge-1"]

@@ -13,10 +13,10 @@ from souverix.v1 import (
     domain_pb2,
 )
 from souverix.v1.authority_pb2 import (
-    AUTHORITY_CLAIM_STANDING_IN_FORCE as IN_FORCE,
+    AUTHORITY_CLAIM_STATUS_ACTIVE as ACTIVE,
 )
 from souverix.v1.authority_pb2 import (
-    AUTHORITY_CLAIM_STANDING_NOT_HEARD_SINCE as NOT_HEARD_SINCE,
+    AUTHORITY_CLAIM_STATUS_FORMER as FORMER,
 )
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
@@ -52,7 +52,7 @@ def master_and_terms(at: Controller, as_of: datetime | None = None) -> tuple[str
 
 
 def claims(at: Controller) -> list[tuple[str, int]]:
-    return [(claim.controller, claim.standing) for claim in authority(at).claims]
+    return [(claim.controller, claim.status) for claim in authority(at).claims]
 
 
 def test_authority_moves_to_the_region_and_back(fleet: Fleet) -> None:
@@ -99,8 +99,8 @@ def test_late_writes_of_a_superseded_master_are_kept_but_lose_conflicts(fleet: F
     fleet.partition(zone)
     fleet.advance(seconds=1)
     transfer(region, to=region, force=True)
-    assert claims(region) == [(region.id, IN_FORCE), (zone.id, NOT_HEARD_SINCE)]
-    assert claims(zone) == [(zone.id, IN_FORCE)]
+    assert claims(region) == [(region.id, ACTIVE), (zone.id, FORMER)]
+    assert claims(zone) == [(zone.id, ACTIVE)]
     update_policy(region, "zone/contended", "new-master")
     fleet.advance(seconds=1)
     assert update_policy(zone, "zone/contended", "old-master").receipt.controller == zone.id
@@ -115,7 +115,7 @@ def test_late_writes_of_a_superseded_master_are_kept_but_lose_conflicts(fleet: F
             "contended": "new-master",
             "uncontended": "old-master",
         }
-    assert claims(zone) == claims(region) == [(region.id, IN_FORCE)]
+    assert claims(zone) == claims(region) == [(region.id, ACTIVE)]
     [conflict] = open_conflicts(region)
     assert [write.value["version"] for write in conflict.values] == ["new-master", "old-master"]
     late = audit_entries(fleet.root, "superseded.write", "zone")

@@ -103,7 +103,7 @@ def test_a_restored_importer_accepts_a_key_that_it_has_forgotten(
     if not upstream:
         # The zone first recovers its own lost events from the bundle, and asks for the import to be repeated.
         bundle = exporter.export_bundle(importer, "--full")
-        assert "LOG_SET_BACK" in importer.ctl("bundle import", *bundle, code=None).err
+        assert "LOG_ROLLED_BACK" in importer.ctl("bundle import", *bundle, code=None).err
         fleet.advance(seconds=RECONNECT_TIME_S)
     assert_syncs(exporter, importer, "--full")
 
@@ -115,9 +115,7 @@ def test_the_root_key_can_be_rotated_between_signing_keys(fleet: Fleet, island: 
     passphrase = (fleet.offline_dir / "passphrase").read_text()
     keys = ("--old-key", fleet.offline_dir / "root-key.pem", "--new-key", new_root)
     rotate(fleet.root)
-    fleet.root.ctl(
-        "pki root succeed", "--genesis", genesis, *keys, "--out", chain, stdin=passphrase
-    )
+    fleet.root.ctl("pki root rotate", "--genesis", genesis, *keys, "--out", chain, stdin=passphrase)
     fleet.root.ctl("pki root publish", chain)
     rotate(fleet.root)
     rotate(island)

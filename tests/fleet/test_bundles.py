@@ -198,7 +198,7 @@ def test_an_audit_export_is_verified_offline(
         if stream["lane"] == "audit" and stream["provedSequence"] > 0
     }
     assert proved == {"global", "island"}
-    assert {stream["standing"] for stream in streams} == {"PROVED"}
+    assert {stream["status"] for stream in streams} == {"PROVED"}
     assert f"exported by {root.id}" in fleet.ctl(*verify, "--file", export).out
 
     other_root = fleet.ctl("audit", "verify", "--root-key", "ab" * 32, "--file", export, code=8)
@@ -224,7 +224,7 @@ def test_a_payload_travels_in_volumes_until_it_is_acknowledged(
 
     def stored_bytes() -> int:
         status = island.ctl("get payload", digest, "-o", "json").json["payload"]
-        return int(status.get("heldBytes", 0))
+        return int(status.get("storedBytes", 0))
 
     corrupt = with_flipped_bit(volumes[0], MIB)
     assert "BUNDLE_HASH_MISMATCH" in island.ctl("bundle import", corrupt, code=2).err

@@ -23,7 +23,7 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
     offline.stop()
     old_cas = set(TrustFiles.in_directory(offline.data_dir / "tls").read().authorities)
     passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
-    root_ca = ("--authority", fleet.offline_dir, "--passphrase-file", passphrase)
+    root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", passphrase)
     fleet.ctl(
         "pki",
         "init",

@@ -12,14 +12,14 @@ HOUR_S = 3600
 
 
 def test_one_minute_certificates_are_renewed_on_time_without_alerts(fleet: Fleet) -> None:
-    lifetimes = {"machine_life_h": 60 / HOUR_S, "controller_life_h": 60 / HOUR_S}
-    zone = fleet.add_controller("zone", settings={"authority": lifetimes})
+    lifetimes = {"machine_lifetime_h": 60 / HOUR_S, "controller_lifetime_h": 60 / HOUR_S}
+    zone = fleet.add_controller("zone", settings={"ca": lifetimes})
     node = fleet.add_node("edge-1", zone)
     serials = defaultdict(set)
 
     for _ in range(80):
         fleet.advance(seconds=5)
-        assert not zone.attention("CERTIFICATE_ENDING")
+        assert not zone.attention("CERTIFICATE_EXPIRING")
         for directory in (node.data_dir / "tls", zone.data_dir / "keys"):
             leaf = TrustFiles.in_directory(directory).read().leaf
             assert leaf.not_valid_after_utc > datetime.now(UTC)

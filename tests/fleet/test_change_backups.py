@@ -30,7 +30,7 @@ def directory(fleet: Fleet, drill: mock.AsyncMock, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(schedule, "RETRY_S", RETRY_S)
     path = fleet.directory / "backups"
     fleet.root.configure(
-        {"backup.directory": str(path), "backup.kept": 1, "backup.interval_h": INTERVAL_S / 3600}
+        {"backup.directory": str(path), "backup.keep": 1, "backup.interval_h": INTERVAL_S / 3600}
     )
     restart(fleet)
     return path

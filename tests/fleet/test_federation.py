@@ -55,7 +55,7 @@ def test_a_write_is_forwarded_to_the_master_of_record_and_readable_at_once(fleet
 def test_a_controller_rejects_writes_outside_its_subtree(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
 
-    with rejected(StatusCode.PERMISSION_DENIED, "FORWARD_UNTRUE"):
+    with rejected(StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED"):
         create_policy(zone, "global/sip")
     with rejected(StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD") as rejection:
         create_policy(zone, "no-such-domain/sip")
@@ -67,7 +67,7 @@ def test_a_controller_rejects_writes_outside_its_subtree(fleet: Fleet) -> None:
         controller.configure({"access.mode": "off"})
         controller.restart()
     fleet.advance(seconds=3)
-    with rejected(StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_REACH"):
+    with rejected(StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE"):
         create_policy(zone, "global/sip")
 
 

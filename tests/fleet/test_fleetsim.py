@@ -28,11 +28,11 @@ def simulate(fleet: Fleet, scenario: str, *, seed: int = 1, relays: int = 0) -> 
     write_authority(directory / "ca", ca.certificates, to_pem(ca.key))
     for number in range(1, max(relays, 1) + 1):
         relay = f"sim-relay-{number}"
-        root.ctl(f"pki issue relay {relay} --authority {directory}/ca --out {directory}/{relay}")
+        root.ctl(f"pki issue relay {relay} --ca-dir {directory}/ca --out {directory}/{relay}")
     root.ctl("create role-binding global --role operator --member user:fleet-generator")
 
     options = f"--nodes {len(NODES)} --scenario {scenario} --seed {seed} --register"
-    options += f" --controller {root.address} --authority {directory}/ca"
+    options += f" --controller {root.address} --ca-dir {directory}/ca"
     options += (
         f" --relays {relays} --tls {directory}"
         if relays

@@ -28,7 +28,7 @@ def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet:
     ca_dir.mkdir()
     write_authority(ca_dir, configured.certificates, to_pem(configured.key))
     tls_dir = shutil.copytree(root.data_dir / KEY_DIRECTORY, fleet.directory / "tls")
-    root.configure({"authority.directory": str(ca_dir), "tls.directory": str(tls_dir)})
+    root.configure({"ca.directory": str(ca_dir), "tls.directory": str(tls_dir)})
     assert issuer("from-key-store") == active.certificate
 
     shutil.rmtree(root.data_dir)

@@ -95,11 +95,11 @@ def test_only_the_same_host_can_repeat_an_interrupted_join(fleet: Fleet, tmp_pat
     join = ("join", "--token-file", tmp_path / "token")
 
     # The parent admits the zone, but the host cannot write its settings.
-    obstacle = zone.data_dir / "unfinished" / "zone.toml"
-    obstacle.mkdir(parents=True)
+    blocker = zone.data_dir / "unfinished" / "zone.toml"
+    blocker.mkdir(parents=True)
     zone.install(*join, code=1)
     assert "zone" in fleet.root.ctl("get domains").out
-    obstacle.rmdir()
+    blocker.rmdir()
 
     zone.install(*join)
     installed = files_on(zone)

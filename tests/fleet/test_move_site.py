@@ -7,7 +7,7 @@ from souverix.trust.files import TrustFiles
 from tests.fleet.fleet import Fleet
 from tests.fleet.runtime import run_command
 
-MOVE = ("federation", "move", "zone", "--below", "region-b", "--as", "zone-b")
+MOVE = ("federation", "move", "zone", "--new-parent", "region-b", "--as", "zone-b")
 
 
 def test_an_offline_node_follows_a_move_but_a_revoked_node_does_not(fleet: Fleet) -> None:

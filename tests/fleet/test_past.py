@@ -45,7 +45,7 @@ def test_a_partition_and_its_conflict_can_be_inspected_afterwards(fleet: Fleet) 
     update_policy(zone, "zone/sip", "by-zone")
     fleet.advance(seconds=20)
     update_policy(root, "zone/sip", "by-root")
-    assert (modes(), attention()) == ([""], {"CONTROLLER_CUT_OFF"})
+    assert (modes(), attention()) == ([""], {"CONTROLLER_DISCONNECTED"})
     during = mark_time(fleet)
 
     fleet.heal(zone)
@@ -57,7 +57,7 @@ def test_a_partition_and_its_conflict_can_be_inspected_afterwards(fleet: Fleet) 
     assert get("conflicts", "--open") == []
 
     assert modes("--as-of", during) == [""]
-    assert attention("--as-of", during) == {"CONTROLLER_CUT_OFF"}
+    assert attention("--as-of", during) == {"CONTROLLER_DISCONNECTED"}
     assert get("conflicts", "--open", "--as-of", during) == []
     assert modes("--as-of", after) == ["LIVE"]
     assert attention("--as-of", after) == {"CONFLICT_OPEN"}

@@ -64,7 +64,7 @@ def test_past_values_are_readable_and_current_ones_are_explained(fleet: Fleet) -
     history = node_pb2.ListNodeEventsRequest(name="nodes/edge-1", aspects=["node_spec"])
     latest = zone.api.ListNodeEvents(history).events[0]
     assert latest.document["zone"] == "north"
-    assert latest.standing == history_pb2.EVENT_STANDING_CURRENT
+    assert latest.status == history_pb2.EVENT_STATUS_CURRENT
 
     why = fleet.root.api.ExplainNode(node_pb2.ExplainNodeRequest(name="nodes/edge-1", field="mode"))
     assert why.value.string_value == "CONNECTIVITY_MODE_LIVE"

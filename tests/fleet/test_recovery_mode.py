@@ -391,7 +391,7 @@ def test_a_site_moves_below_a_restored_controller_only_after_the_confirmation(fl
     fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
     root.restore(root.back_up())
     fleet.advance(seconds=RECONNECT_TIME_S)
-    move = "federation move zone --below global --as moved"
+    move = "federation move zone --new-parent global --as moved"
 
     root.ctl(move, "--wait-timeout=5s", code=ExitCode.TIMEOUT)
     assert "is in recovery mode" in root.ctl("get move zone -o json").out
@@ -487,7 +487,7 @@ def test_a_disconnected_region_without_autonomy_may_exclude_only_in_recovery_mod
     fleet.add_controller("zone", region)
     fleet.partition(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert "AUTONOMY_LACKING" in region.confirm_membership("--exclude=zone", code=REJECTED).err
+    assert "AUTONOMY_INSUFFICIENT" in region.confirm_membership("--exclude=zone", code=REJECTED).err
 
     region.restore(region.back_up())
     fleet.advance(seconds=RECONNECT_TIME_S)

@@ -71,7 +71,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
     )
     [conflict] = open_conflicts(restored)
     assert {write.value["version"] for write in conflict.values} == {"v2", "v3"}
-    assert audit_entries(restored, "log.set_back", domain)
+    assert audit_entries(restored, "log.rolled_back", domain)
     create_policy(restored, f"{domain}/later")
     fleet.advance(seconds=3)
     assert "later" in policies(peer, domain)
@@ -117,10 +117,10 @@ def test_a_restored_air_gapped_zone_recovers_through_bundles(fleet: Fleet) -> No
 
     restore_snapshot(island, snapshot)
     create_policy(island, "island/new")
-    assert "LOG_SET_BACK" in root.send_bundle(island, code=4).err
+    assert "LOG_ROLLED_BACK" in root.send_bundle(island, code=4).err
     fleet.advance(seconds=5)
     assert incarnation(island) == 2
-    assert "LOG_SET_BACK" in root.send_bundle(island, "--full", code=4).err
+    assert "LOG_ROLLED_BACK" in root.send_bundle(island, "--full", code=4).err
     fleet.advance(seconds=5)
     assert incarnation(island) == 3
     root.send_bundle(island, "--full")
@@ -221,7 +221,7 @@ def test_an_outage_that_returns_from_a_peer_does_not_mark_a_working_link_as_down
     zone.stop()
     node.stop()
     fleet.advance(seconds=60)
-    assert fleet.root.attention("CONTROLLER_CUT_OFF")
+    assert fleet.root.attention("CONTROLLER_DISCONNECTED")
 
     # Both links are up again before the root returns the records of their outage.
     fleet.root.stop()
@@ -234,4 +234,4 @@ def test_an_outage_that_returns_from_a_peer_does_not_mark_a_working_link_as_down
 
     for controller in (fleet.root, region):
         assert controller.node_ids("mode = LIVE") == ["edge-1"]
-        assert not controller.attention("CONTROLLER_CUT_OFF")
+        assert not controller.attention("CONTROLLER_DISCONNECTED")

@@ -42,7 +42,7 @@ def unaudited(at: Controller, *options: str, user: str = "") -> list[tuple[str, 
     """Returns the domain and subject of each write in a gap, and checks that no tampering is reported."""
     result = at.ctl("audit verify -o json", *options, user=user, code=ExitCode.INCOMPLETE).json
     incomplete = [stream for stream in result["streams"] if "gap" in stream]
-    assert not any(stream.get("intact") or stream.get("fault") for stream in incomplete)
+    assert not any(stream.get("intact") or stream.get("error") for stream in incomplete)
     gaps = [stream["gap"] for stream in incomplete]
     return [(gap["domain"], write["subject"]) for gap in gaps for write in gap["writes"]]
 

@@ -128,7 +128,7 @@ def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
     fleet.add_controller("zone")
     fleet.add_controller("region", level="regional")
     backup = root.back_up()
-    root.ctl("federation move zone --below region --as successor")
+    root.ctl("federation move zone --new-parent region --as successor")
     fleet.advance(seconds=JOIN_TIME_S)
 
     root.restore(backup)
@@ -192,7 +192,7 @@ def test_a_stolen_ca_stays_withdrawn(fleet: Fleet) -> None:
     fleet.add_controller("honest")
     enroll_user(fleet, zone, "thief")
     backup = root.back_up()
-    root.ctl(f"pki rotation start zone --stolen-since {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")
+    root.ctl(f"pki rotation start zone --compromised-since {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")
     fleet.advance(seconds=JOIN_TIME_S)
     zone.stop()
 

@@ -40,7 +40,7 @@ def carry(fleet: Fleet, exporter: Controller, importer: Controller) -> None:
     bundle = exporter.export_bundle(importer)
     for _ in range(4):
         error = importer.ctl("bundle import", *bundle, code=None).err
-        if "LOG_SET_BACK" in error:
+        if "LOG_ROLLED_BACK" in error:
             fleet.advance(seconds=JOIN_TIME_S)
         elif "--full" in error:
             bundle = exporter.export_bundle(importer, "--full")

@@ -35,7 +35,7 @@ def delivery_of(controller: Controller, issued: Any) -> Any:
 
 
 def audited_incidents(controller: Controller) -> list[str]:
-    return [entry.record.reason for entry in audit_entries(controller, "node.return")]
+    return [entry.record.reason for entry in audit_entries(controller, "node.reconnect")]
 
 
 def test_a_backlog_is_applied_before_any_command_is_delivered(fleet: Fleet) -> None:
@@ -85,9 +85,9 @@ def test_a_tampered_backlog_isolates_the_node_and_has_no_effect(fleet: Fleet) ->
     twin = root.node("edge-1")
     assert twin.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
     assert twin.lifecycle.exit_condition
-    assert twin.return_incident.kind == reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED
-    assert twin.return_incident.reason == "CHAIN_BROKEN"
-    assert "chunk 1" in twin.return_incident.evidence
+    assert twin.reconnect_incident.kind == reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED
+    assert twin.reconnect_incident.reason == "CHAIN_BROKEN"
+    assert "chunk 1" in twin.reconnect_incident.evidence
     assert (last_replay(root).reports_applied, last_replay(root).reason) == (0, "CHAIN_BROKEN")
     assert "CHAIN_BROKEN" in audited_incidents(root)
     assert "CHAIN_BROKEN" in node.log
@@ -104,7 +104,7 @@ def test_a_tampered_backlog_isolates_the_node_and_has_no_effect(fleet: Fleet) ->
     fleet.advance(seconds=15)
     assert last_replay(root).state == reconnect_pb2.SESSION_STATE_LIVE
     assert root.node_ids("mode = LIVE") == ["edge-1"]
-    assert root.node("edge-1").return_incident.HasField("resolve_time")
+    assert root.node("edge-1").reconnect_incident.HasField("resolve_time")
     assert root.node("edge-1").actual_state.runtime.battery_pct == node.hardware.battery_pct
     root.ctl("command ping edge-1 --wait")
 
@@ -117,9 +117,11 @@ def test_a_cloned_agent_is_rejected_and_the_original_keeps_working(fleet: Fleet)
     fleet.launch(clone, {"state_dir": str(clone.data_dir)})
     fleet.advance(seconds=15)
 
-    assert root.node("edge-1").return_incident.kind == reconnect_pb2.INCIDENT_KIND_TWO_AGENTS
-    assert "TWO_AGENTS" in audited_incidents(root)
-    assert [item.resource for item in root.attention("NODE_AGENT_REFUSED")] == ["nodes/edge-1"]
+    assert (
+        root.node("edge-1").reconnect_incident.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
+    )
+    assert "DUPLICATE_AGENT" in audited_incidents(root)
+    assert [item.resource for item in root.attention("NODE_AGENT_REJECTED")] == ["nodes/edge-1"]
     assert root.node_ids("mode = LIVE") == ["edge-1"]
     root.ctl("command ping edge-1 --wait")
 
@@ -131,14 +133,14 @@ def test_an_agent_that_lost_its_key_is_rejected_until_the_key_is_reset(fleet: Fl
     node.configure({"state_dir": str(node.directory / "new-disk")})
     node.restart()
     fleet.advance(seconds=3)
-    incident = root.node("edge-1").return_incident
+    incident = root.node("edge-1").reconnect_incident
     assert incident.kind == reconnect_pb2.INCIDENT_KIND_WRONG_KEY
     assert incident.offered_key_id not in ("", pinned)
-    assert [item.resource for item in root.attention("NODE_AGENT_REFUSED")] == ["nodes/edge-1"]
+    assert [item.resource for item in root.attention("NODE_AGENT_REJECTED")] == ["nodes/edge-1"]
 
     node.stop()
     root.api.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/edge-1", reason="disk lost"))
-    assert root.node("edge-1").return_incident.HasField("resolve_time")
+    assert root.node("edge-1").reconnect_incident.HasField("resolve_time")
 
     node.start()
     fleet.advance(seconds=3)
@@ -160,7 +162,7 @@ def test_wrong_timestamps_raise_an_item_but_do_not_disturb_the_node(
             time.time() + offset_s, abs=60
         )
         assert twin.connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
-        assert not twin.HasField("return_incident")
+        assert not twin.HasField("reconnect_incident")
         root.ctl("command ping edge-1 --wait")
 
     # The agent believes that it is 1970.
@@ -170,16 +172,16 @@ def test_wrong_timestamps_raise_an_item_but_do_not_disturb_the_node(
     fleet.advance(seconds=15)
     assert last_replay(root).state == reconnect_pb2.SESSION_STATE_LIVE
     assert_node_works()
-    assert root.attention("NODE_CLOCK_OFF")
+    assert root.attention("NODE_CLOCK_SKEW")
 
     offset_s = 2 * 86_400
     fleet.record_reports(node, count=1)
     fleet.advance(seconds=10)
     assert_node_works()
-    assert "ahead" in root.attention("NODE_CLOCK_OFF")[0].cause
+    assert "ahead" in root.attention("NODE_CLOCK_SKEW")[0].cause
 
     offset_s = 0
     fleet.record_reports(node, count=1)
     fleet.advance(seconds=10)
     assert_node_works()
-    assert not root.attention("NODE_CLOCK_OFF")
+    assert not root.attention("NODE_CLOCK_SKEW")

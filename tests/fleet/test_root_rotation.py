@@ -35,7 +35,7 @@ def rotate_root_key(fleet: Fleet) -> Rotation:
     trust, chain = load_config(root.settings_file).trust, offline / "root-chain.bin"
     new = root.run("keygen", "--out", offline / "root-key-2.pem").out.strip()
     succession = root.ctl(
-        *("pki", "root", "succeed", "--genesis", trust.genesis, "--out", chain),
+        *("pki", "root", "rotate", "--genesis", trust.genesis, "--out", chain),
         *("--old-key", offline / "root-key.pem", "--new-key", offline / "root-key-2.pem"),
         stdin=(offline / "passphrase").read_text(),
     )

@@ -94,7 +94,7 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(
         ).batches
         void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
         assert {batch.reason for batch in void} == {"STREAM_SEALED"}
-    with rejected(StatusCode.FAILED_PRECONDITION, "SIGNING_KEY_NOT_IN_FORCE"):
+    with rejected(StatusCode.FAILED_PRECONDITION, "SIGNING_KEY_NOT_ACTIVE"):
         update_policy(zone, "zone/sip", "too-early")
 
     public_key = zone.run("keygen", "--out", key_file).out.strip()

@@ -152,9 +152,9 @@ def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Flee
 
 def test_a_sync_setting_that_contradicts_the_log_needs_attention(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone", settings={"sync.mode": "continuous"})
-    assert "SETTINGS_DIFFER" not in zone.ctl("get attention -o json").out
+    assert "CONFIG_MISMATCH" not in zone.ctl("get attention -o json").out
 
     fleet.root.ctl("set authority zone --sync=manual")
     fleet.advance(seconds=30)
 
-    assert "SETTINGS_DIFFER" in zone.ctl("get attention -o json").out
+    assert "CONFIG_MISMATCH" in zone.ctl("get attention -o json").out

@@ -51,8 +51,8 @@ def test_changed_hardware_lowers_the_score_until_it_is_accepted(fleet: Fleet, no
     node.hardware.replace_board(serial="S 2")
     node.restart()
     fleet.advance(seconds=5)
-    assert_trust(root, 0.25, "HARDWARE_DIFFERENT")
-    assert [item.resource for item in root.attention("HARDWARE_DIFFERENT")] == ["nodes/edge-1"]
+    assert_trust(root, 0.25, "HARDWARE_MISMATCH")
+    assert [item.resource for item in root.attention("HARDWARE_MISMATCH")] == ["nodes/edge-1"]
 
     [accept] = re.findall("to accept it: souverixctl (.*)", root.ctl("describe node edge-1").out)
     root.ctl(accept)
@@ -60,7 +60,7 @@ def test_changed_hardware_lowers_the_score_until_it_is_accepted(fleet: Fleet, no
     assert_trust(root, 1)
     check = root.node("edge-1").supply_chain.hardware_check
     assert check.state == supply_chain_pb2.HARDWARE_STATE_AS_REGISTERED
-    assert not root.attention("HARDWARE_DIFFERENT")
+    assert not root.attention("HARDWARE_MISMATCH")
 
 
 def test_a_partition_lowers_the_score_and_marks_values_as_unknown(fleet: Fleet, node: Host) -> None:

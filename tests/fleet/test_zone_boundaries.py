@@ -79,19 +79,19 @@ def test_withheld_data_is_missing_upstream_with_an_explanation(
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.use_local_admin(zone)
     explanation = "kept in zone by its data policy"
-    zone.ctl("set domain zone --keep-data observations")
+    zone.ctl("set domain zone --restrict-data observations")
     fleet.add_node("edge-1", zone)
     fleet.advance(seconds=10)
 
     assert zone.node("edge-1").inventory.blobs
-    assert not zone.node("edge-1").kept_data
+    assert not zone.node("edge-1").restricted_data
     assert root.node("edge-1").HasField("actual_state")
     assert not root.node("edge-1").HasField("inventory")
-    assert {kept.domain for kept in root.node("edge-1").kept_data} == {"zone"}
+    assert {kept.domain for kept in root.node("edge-1").restricted_data} == {"zone"}
     assert f"observations are {explanation}" in root.ctl("describe node edge-1").out
     assert explanation in console_page(fleet, "/nodes/edge-1").text
 
-    zone.ctl("set domain zone --keep-data blobs")
+    zone.ctl("set domain zone --restrict-data blobs")
     fleet.advance(seconds=10)
     zone.send_bundle(root, "--full")
     get_blob = (
@@ -109,11 +109,12 @@ def test_exporting_a_withheld_payload_is_rejected_and_audited(fleet: Fleet, tmp_
     zone, payload = fleet.add_controller("zone"), tmp_path / "firmware.bin"
     fleet.use_local_admin(zone)
     payload.write_bytes(b"firmware")
-    zone.ctl("set domain zone --keep-data payloads")
+    zone.ctl("set domain zone --restrict-data payloads")
     zone.ctl("create payload", payload)
 
     export = ("bundle", "export", "--to", fleet.root.id, "--out", tmp_path / "stick")
     assert (
-        "DATA_KEPT" in zone.ctl(*export, "--with-payload", sha256_digest(b"firmware"), code=5).err
+        "DATA_RESTRICTED"
+        in zone.ctl(*export, "--with-payload", sha256_digest(b"firmware"), code=5).err
     )
-    assert "DATA_KEPT" in zone.ctl("get audit -o json").out
+    assert "DATA_RESTRICTED" in zone.ctl("get audit -o json").out

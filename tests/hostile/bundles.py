@@ -104,7 +104,7 @@ class Bundles:
 
     def is_genuine(self, original: bytes) -> bool:
         """Only checks the file, without importing it."""
-        return self._import(original, check_only=True) == "GOOD"
+        return self._import(original, check_only=True) == "VALID"
 
     def state(self) -> object:
         """Returns how much of each stream of other controllers the region has, with chain hashes, and all known

@@ -98,7 +98,7 @@ class _Evidence(InProcess):
     def _outcome(self, found: Verification) -> str:
         if found.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             return "ACCEPTED"
-        bad = [f.reason for f in found.findings if not f.holds and f.evidence != "policy"]
+        bad = [f.reason for f in found.findings if not f.valid and f.evidence != "policy"]
         return bad[0] if bad else artifact_pb2.VerificationState.Name(found.state)
 
 

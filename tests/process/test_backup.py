@@ -159,7 +159,7 @@ def test_scheduled_backups_are_test_restored_and_failures_need_attention(tmp_pat
 
     with LocalFederation(tmp_path, [TOP]) as federation, federation.client("global") as client:
         federation.configure(
-            "global", f'[backup]\ndirectory = "{directory}"\ninterval_h = 0.0005\nkept = 1'
+            "global", f'[backup]\ndirectory = "{directory}"\ninterval_h = 0.0005\nkeep = 1'
         )
         federation.start_all()
         first = eventually(only_verified_backup, TEST_RESTORE_DEADLINE_S)

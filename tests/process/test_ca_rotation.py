@@ -25,7 +25,7 @@ from tools.lab.waiting import eventually, wait_until
 def test_a_replica_and_a_node_catch_up_after_missing_every_rotation(tmp_path: Path) -> None:
     plans = [TOP, DomainPlan("zone", "global", replicas=2)]
     passphrase, new_root = str(tmp_path / "offline" / "passphrase"), tmp_path / "new-root"
-    root_ca = ("--authority", str(tmp_path / "offline"), "--passphrase-file", passphrase)
+    root_ca = ("--ca-dir", str(tmp_path / "offline"), "--passphrase-file", passphrase)
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
         ctl, written = Ctl.at(federation, "global"), list[str]()

@@ -58,7 +58,7 @@ def assert_whole(client: Clients) -> None:
     assert client.policy_version(TOP, f"p{POLICIES - 1}") == f"v{POLICIES - 1}"
     request = audit_pb2.VerifyAuditRequest(all_lanes=True)
     *_, last = client.stub.VerifyAudit(request, timeout=DEADLINE_S)
-    assert last.summary.faulty_streams == 0
+    assert last.summary.corrupt_streams == 0
     assert last.summary.events > 2 * POLICIES
 
 

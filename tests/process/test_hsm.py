@@ -36,7 +36,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-REASON = "AUTHORITY_KEY_UNAVAILABLE"
+REASON = "CA_KEY_UNAVAILABLE"
 THREAD_WAIT = "souverix.pkcs11.process.THREAD_WAIT_S"
 
 
@@ -51,9 +51,7 @@ def federation(
     monkeypatch.setitem(CONSTANTS, THREAD_WAIT, DEADLINE_S)
     monkeypatch.setitem(CONSTANTS, "controller.pki.signing_queue.MAX_WAIT_S", DEADLINE_S)
     plans = [
-        DomainPlan(
-            "global", log="sqlite", install_options=[f"--authority-key={hsm.uri('global')}"]
-        ),
+        DomainPlan("global", log="sqlite", install_options=[f"--ca-key={hsm.uri('global')}"]),
         DomainPlan("zone", "global", log="sqlite"),
     ]
     with LocalFederation(tmp_path / "federation", plans) as federation:
@@ -95,7 +93,7 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
 
 def item(federation: LocalFederation) -> str:
     return Ctl.at(federation, "global")(
-        "get", "attention", "--kind", "authority-key-failing", "-o", "json"
+        "get", "attention", "--kind", "ca-key-failing", "-o", "json"
     ).out
 
 
@@ -134,7 +132,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
 
     wait_until(lambda: "PKCS#11" not in item(federation), "the end of the item, without traffic")
     wait_until(lambda: renew(federation, nodes[0]), "a renewal")
-    run_controller(*join, "--authority-key", str(hsm.uri("zone")))
+    run_controller(*join, "--ca-key", str(hsm.uri("zone")))
     for domain in ("global", "zone"):
         assert b"PRIVATE KEY" not in store_of(federation, domain).shared.entries[AUTHORITY]
 
@@ -163,12 +161,12 @@ def test_the_commands_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert signed_by(read_envelope((tmp_path / "gw-2.json").read_bytes()), signer)
 
         ctl, offline = Ctl("", **os.environ), tmp_path / "offline"
-        issue = ("pki", "issue-ca", "global", "--authority", offline, "--out", tmp_path / "ca")
+        issue = ("pki", "issue-ca", "global", "--ca-dir", offline, "--out", tmp_path / "ca")
         same = ctl(*issue, "--key-uri", str(hsm.uri("root-authority")), code=1)
         assert "name another object" in same.err
         ctl(*issue, "--key-uri", str(hsm.uri("second")))
         keys = ("--old-key", offline / "root-key.pem", "--new-key", str(hsm.uri("signer")))
         files = ("--genesis", tmp_path / "etc/global-genesis.bin", "--out", tmp_path / "chain")
-        ctl("pki", "root", "succeed", *keys, *files)
+        ctl("pki", "root", "rotate", *keys, *files)
     private = [each.name for each in tmp_path.rglob("*.pem") if b"PRIVATE" in each.read_bytes()]
     assert private == ["identity.pem"]

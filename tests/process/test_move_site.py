@@ -18,7 +18,7 @@ PLANS = [
     DomainPlan("region", "global", kind="region", level="regional", log="sqlite"),
     DomainPlan("zone", "global", replicas=2),
 ]
-MOVE = ("federation", "move", "zone", "--below", "region", "--as", "zone-b")
+MOVE = ("federation", "move", "zone", "--new-parent", "region", "--as", "zone-b")
 
 
 @pytest.mark.usefixtures("etcd_binary")

@@ -249,7 +249,7 @@ def test_an_impostor_is_refused_and_leaves_no_incident_on_the_node(secured: Secu
         assert "node:n9" in answer.goodbye.message
     twin = secured.node(NODE)
     assert twin is not None
-    assert "node:n9" not in twin.return_incident.evidence
+    assert "node:n9" not in twin.reconnect_incident.evidence
     assert secured.is_live(NODE)
 
 

@@ -87,10 +87,10 @@ class Tree:
         self.federation.start_controller(ZONE)
         self.federation.wait_for_leader(ZONE)
 
-    def held_bytes(self, digest: str) -> int:
+    def stored_bytes(self, digest: str) -> int:
         """How much of a payload the zone has."""
         request = payload_pb2.GetPayloadRequest(digest=digest)
-        held: int = self.zone.stub.GetPayload(request, timeout=DEADLINE_S).payload.held_bytes
+        held: int = self.zone.stub.GetPayload(request, timeout=DEADLINE_S).payload.stored_bytes
         return held
 
 
@@ -162,14 +162,14 @@ def test_a_zone_that_was_killed_continues_where_it_stopped(tree: Tree) -> None:
     digest = tree.upload()
     tree.link.slow(8 * MIB)
     asking = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
-    wait_until(lambda: tree.held_bytes(digest) > SIZE_BYTES // 2, "half of the payload")
+    wait_until(lambda: tree.stored_bytes(digest) > SIZE_BYTES // 2, "half of the payload")
     tree.restart_zone()
     asking.cancel()
     tree.link.heal()
-    held_bytes, before_bytes = tree.held_bytes(digest), tree.link.reply_bytes
-    assert held_bytes > SIZE_BYTES // 2
+    stored_bytes, before_bytes = tree.stored_bytes(digest), tree.link.reply_bytes
+    assert stored_bytes > SIZE_BYTES // 2
     tree.fetch(digest, "n1")
-    assert tree.link.reply_bytes - before_bytes <= MAX_CARRIED_BYTES - held_bytes
+    assert tree.link.reply_bytes - before_bytes <= MAX_CARRIED_BYTES - stored_bytes
 
 
 def test_content_that_was_tampered_with_is_refused_and_fetched_again(tree: Tree) -> None:
@@ -189,7 +189,7 @@ def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Pat
     with SmallDisk(tree.federation.data_dir(ZONE) / "payloads", 2 * SIZE_BYTES):
         with pytest.raises(NoRoom, match="are reserved for other data"):
             tree.fetch(digest, "n1")
-        assert tree.held_bytes(digest) == 0
+        assert tree.stored_bytes(digest) == 0
     tree.fetch(digest, "n1")
 
 
@@ -202,7 +202,7 @@ def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(t
         tree.restart_zone()
         with pytest.raises(PayloadUnavailable, match="are used up: it waits until"):
             tree.fetch(digest, "n1")
-        assert 8 * MIB <= tree.held_bytes(digest) < 9 * MIB
+        assert 8 * MIB <= tree.stored_bytes(digest) < 9 * MIB
         [missing] = tree.zone.stub.GetStatus(controller_pb2.GetStatusRequest()).missing_payloads
         assert missing.digest == digest
         assert "are used up: it waits until" in missing.reason

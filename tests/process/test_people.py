@@ -87,9 +87,9 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
             addresses[domain] = f"127.0.0.1:{free_port(taken=())}"
             federation.configure(
                 domain,
-                f'listen.people_address = "{addresses[domain]}"\n'
+                f'listen.user_address = "{addresses[domain]}"\n'
                 f'[access.oidc]\nname = "corp"\nissuer = "{ISSUER}"\naudience = "{AUDIENCE}"\n'
-                f"jwks = {json.dumps(str(keys))}\nclock_skew_s = 0\nmax_life_s = 3600\n",
+                f"jwks = {json.dumps(str(keys))}\nclock_skew_s = 0\nmax_lifetime_s = 3600\n",
             )
         federation.start_all()
         roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / ROOTS_FILE
@@ -127,16 +127,16 @@ def test_a_user_by_certificate_of_the_same_name_is_another(peopled: Peopled) -> 
 def test_bad_tokens_are_refused_with_their_reasons_and_audited(peopled: Peopled) -> None:
     provider, now = peopled.provider, datetime.now(UTC)
     bad = {
-        "TOKEN_FOR_ANOTHER_AUDIENCE": provider.token(aud="another"),
+        "TOKEN_AUDIENCE_MISMATCH": provider.token(aud="another"),
         "TOKEN_ISSUER_UNKNOWN": provider.token(iss="https://evil"),
         "TOKEN_SIGNATURE_INVALID": Provider().token(),
         "TOKEN_EXPIRED": provider.token(at=now - timedelta(minutes=11)),
         "TOKEN_NOT_YET_VALID": provider.token(at=now + timedelta(minutes=2)),
-        "TOKEN_LIFE_TOO_LONG": provider.token(life=timedelta(days=1)),
+        "TOKEN_LIFETIME_TOO_LONG": provider.token(life=timedelta(days=1)),
         "TOKEN_CLAIM_MISSING": provider.token(without="exp"),
-        "TOKEN_NAMES_NOBODY": provider.token("two words"),
+        "TOKEN_IDENTITY_MISSING": provider.token("two words"),
         "TOKEN_MALFORMED": "garbage",
-        "TOKEN_ALGORITHM_REFUSED": "eyJhbGciOiJub25lIn0.e30.",
+        "TOKEN_ALGORITHM_UNSUPPORTED": "eyJhbGciOiJub25lIn0.e30.",
     }
     for reason, token in bad.items():
         refusal = refused(
@@ -188,7 +188,7 @@ def test_listeners_take_what_they_are_for(peopled: Peopled) -> None:
     """A token is not taken where certificates are, nor streams of machines where people call."""
     token = as_person(peopled.provider.token())
     refusal = refused(lambda: peopled.admin.stub.WhoAmI(WHOAMI, metadata=token))
-    assert reason_of(refusal) == "TOKEN_NOT_TAKEN"
+    assert reason_of(refusal) == "TOKEN_NOT_ACCEPTED"
     federation = peopled.federation
     with Clients(peopled.addresses[ROOT], federation.client_tls(ROOT)) as with_certificate:
         refusal = refused(lambda: with_certificate.stub.WhoAmI(WHOAMI))

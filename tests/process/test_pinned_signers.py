@@ -136,7 +136,7 @@ def succeed(site: Site, generation: int, text: str) -> None:
     new.write_text(text)
     for owner in (ALICE, BOB):
         key = ("--signing-key", owner.key_file(site.directory), "--out", out)
-        site.top("pki", "pins", "sign", str(new), "--follows", str(old), *key)
+        site.top("pki", "pins", "sign", str(new), "--previous", str(old), *key)
     site.top("pki", "pins", "publish", out, "--domain", TOP)
 
 
@@ -180,10 +180,10 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     # The owner permits what the node has just refused.
     site.lie_file.unlink()
     site.zone("set", "desired-state", NODE, "--version", "app=1")
-    permission = site.statement("1", 1, BUILD, "--back-from", "3")
+    permission = site.statement("1", 1, BUILD, "--rollback-from", "3")
     site.top("create", "envelope", f"{TOP}/app-1", permission)
     site.await_release("1", counter=1, highestCounter=3)
-    wait_until(lambda: "refused" not in site.top("get", "attention").out, "the end of the item")
+    wait_until(lambda: "rejected" not in site.top("get", "attention").out, "the end of the item")
 
 
 def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site) -> None:

@@ -112,7 +112,7 @@ def test_a_killed_agent_resumes_an_interrupted_replay(
     assert resumed.reports_applied >= stalled.reports_total
     after = wait_for(federation, "killed", "mode = LIVE")
     assert after.agent_key.key_id == before.agent_key.key_id
-    assert not after.HasField("return_incident")
+    assert not after.HasField("reconnect_incident")
 
 
 def test_a_replay_may_take_longer_than_the_silence_limit(

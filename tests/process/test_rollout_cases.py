@@ -194,7 +194,7 @@ def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(sit
 
 def test_an_undo_does_not_cross_a_release_without_a_way_back(site: Site) -> None:
     node = site.add_node()
-    site.offer("2.0", "app", "--no-way-back", "it migrates the database")
+    site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
     rollout = site.roll_out("app", *TO_2)
     rollout.reaches("COMPLETED", succeeded=1)
@@ -225,7 +225,7 @@ def test_a_rename_does_not_cross_a_release_without_a_way_back(site: Site, tmp_pa
         return plan
 
     node = site.add_node()
-    site.offer("2.0", "app", "--no-way-back", "it migrates the database")
+    site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
     apply("a", "2.0")
     Rollout(site.ctl, f"{site.domain}/a").reaches("COMPLETED", succeeded=1)

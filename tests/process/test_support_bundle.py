@@ -138,7 +138,7 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
         "[telemetry]": f'[telemetry]\ntoken = "{garden.plant()}"',
     }
     if federation.setup is Setup.OFFLINE_CA:
-        mistakes["[authority]"] = f'[authority]\npassphrase_file = "{garden.plant()}"'
+        mistakes["[ca]"] = f'[ca]\npassphrase_file = "{garden.plant()}"'
     for old, new in mistakes.items():
         files = garden.bundle("controller.main", "--config", garden.file(text.replace(old, new)))
         assert "wrong: " in files["doctor.txt"]

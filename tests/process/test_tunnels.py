@@ -291,11 +291,11 @@ def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
 
 def test_a_data_policy_ends_tunnels_that_leave_the_domain(site: Site) -> None:
     with site.echo("n1") as (connection, _):
-        site.admin(f"set domain {ZONE} --keep-data observations")
+        site.admin(f"set domain {ZONE} --restrict-data observations")
         assert_is_reset(connection)
     assert "data policy" in site.ctl("logs n1 app", ExitCode.DENIED, at=ZONE).err
     site.ctl("logs n1 app", at=ZONE, of=ZONE)
-    site.admin(f"set domain {ZONE} --keep-data none --wait-durable {ROOT}")
+    site.admin(f"set domain {ZONE} --restrict-data none --wait-durable {ROOT}")
 
 
 def test_a_quarantine_closes_ports_and_leaves_logs(site: Site) -> None:
@@ -347,7 +347,7 @@ def test_frames_without_data_count_against_the_volume(site: Site) -> None:
 def test_a_reader_that_stalls_loses_its_tunnel_with_its_certificate(site: Site) -> None:
     allow(site.federation, "carol")
     site.log.write_text("a line of the log\n" * 1_000_000)
-    grant = {"grant": {"total_bytes": 2**60, "piece_bytes": MIB}}
+    grant = {"grant": {"total_bytes": 2**60, "chunk_bytes": MIB}}
     with site.following("n1", "carol", grant) as replies:
         next(each for each in replies if each.frame.data)
         site.admin(f"pki revoke user:carol --domain {ROOT} --reason left", ROOT)

@@ -42,7 +42,7 @@ HOST = {
     "sys/block/vda/device/model": "D",
     "sys/block/vda/device/serial": "D1",
     "sys/class/dmi/id/bios_version": "2",
-    "sys/class/dmi/id/sys_vendor": "Maker",
+    "sys/class/dmi/id/sys_vendor": "Manufacturer",
     "sys/class/dmi/id/product_name": "board",
     "sys/class/dmi/id/product_serial": "SN-4711",
     "sys/class/drm/card0/device/vendor": "0x1002",
@@ -60,7 +60,7 @@ SPEC = {
     **dict.fromkeys(("display_name", "region", "zone"), "north"),
     "hardware": {
         "serial": "SN-4711",
-        "manufacturer": "Maker",
+        "manufacturer": "Manufacturer",
         "model": "board",
         "manufacture_date": "2025-01-01",
         "firmware_baseline": "1",
@@ -239,7 +239,7 @@ def drift_again(life: Life) -> None:
         "constraints": {"min_battery_pct": 95, "maintenance_window": "Sun 02:00-02:01 UTC"},
     }
     life.ctl(f"set policy {ZONE}/base -f {life.file('spec', policy)}")
-    life.shows("PolicyDrift.actual_version ValueDrift.actual ComponentDrift.obstacle")
+    life.shows("PolicyDrift.actual_version ValueDrift.actual ComponentDrift.blocker")
     for what in (
         "components.app.target_version",
         "policy_version",
@@ -268,7 +268,7 @@ def go_wrong(life: Life) -> None:
     life.publish("app", KINDS["app"], 3, is_stated=False)
     life.ctl(f"set desired-state {NODE} --replace --version app=3")
     life.ctl(f"command apply-desired {NODE}")
-    life.shows("NodeVerification.refused ComponentUpdate.reason")
+    life.shows("NodeVerification.rejected ComponentUpdate.reason")
     life.file("node.pins.toml", "unusable")
     life.file("app/config/site", "changed")
     life.file("app/current/v", "damaged")
@@ -276,13 +276,13 @@ def go_wrong(life: Life) -> None:
     life.shows("ComponentState.damage ConfigFiles.changed_paths NodeVerification.problem")
     life.shows("ComponentState.health_reason RuntimeState.health_reason")
     life.start_agent(name="clone")
-    life.shows("Node.return_incident")
+    life.shows("Node.reconnect_incident")
     life.federation.processes.pop("agent/clone").stop()
 
 
 def be_cut_off(life: Life) -> None:
-    life.ctl(f"set domain {ZONE} --keep-data blobs")
-    life.shows("Node.kept_data", at=TOP)
+    life.ctl(f"set domain {ZONE} --restrict-data blobs")
+    life.shows("Node.restricted_data", at=TOP)
     life.link.cut()
     life.shows("Connectivity.last_known", at=TOP)
     for domain in (TOP, ZONE):

@@ -326,7 +326,7 @@ PLANTED: dict[str, PlantedBug] = {
     "failed-nodes-vanish": PlantedBug(
         "I25", rollout_nodes, "_STEP_STATES", rollout_bugs.lose_failed_nodes
     ),
-    "no-way-back-ignored": PlantedBug("I26", guard, "why_no_way_back", _always("")),
+    "no-way-back-ignored": PlantedBug("I26", guard, "why_irreversible_reason", _always("")),
     "leftovers-delivered": PlantedBug("I26", guard, "why_left_over", _always("")),
     "stragglers-forgotten": PlantedBug(
         "I27", rollout_nodes, "choose", rollout_bugs.forget_stragglers

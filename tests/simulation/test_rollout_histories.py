@@ -25,7 +25,7 @@ from tests.simulation.rollouts.model import (
     CANARY,
     CRASHES,
     FALLS_BACK,
-    NO_WAY_BACK,
+    IRREVERSIBLE_REASON,
     ROOT,
     VERSION,
     Policy,
@@ -286,11 +286,14 @@ def test_a_guarded_component_does_not_hold_back_another(story: Story) -> None:
     """A guarded component holds back those that change with it."""
     story.users.publish_irreversible_releases()
     story.settle()
-    story.roll_out(SIP, {"sip.version": NO_WAY_BACK})
+    story.roll_out(SIP, {"sip.version": IRREVERSIBLE_REASON})
     story.roll_out(SIP, {"sip.version": 1, "db.version": 2})
     story.users.override(story.b, {"db.version": 3})
     story.settle()
-    assert (story.running(), story.running(component="db")) == ([NO_WAY_BACK] * 3, [2, 3, 2])
+    assert (story.running(), story.running(component="db")) == (
+        [IRREVERSIBLE_REASON] * 3,
+        [2, 3, 2],
+    )
 
 
 def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: Story) -> None:

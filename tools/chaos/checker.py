@@ -28,7 +28,7 @@ MIN_COMMANDS = 3
 MIN_RENEWALS = 3
 
 #: These attention items report past events, and by design stay open for longer than a run.
-HISTORICAL_ALERTS = frozenset({"COMMAND_UNSUCCESSFUL", "LOG_SET_BACK", "NODE_FLAPPING"})
+HISTORICAL_ALERTS = frozenset({"COMMAND_UNSUCCESSFUL", "LOG_ROLLED_BACK", "NODE_FLAPPING"})
 
 
 def lost_writes(events: Sequence[Event]) -> Iterator[str]:

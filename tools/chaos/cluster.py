@@ -81,7 +81,7 @@ class Cluster:
             for plan in PLANS:
                 domain = plan.domain
                 federation.configure(
-                    domain, f"[authority]\nmachine_life_h = {life_h}\ncontroller_life_h = {life_h}"
+                    domain, f"[ca]\nmachine_lifetime_h = {life_h}\ncontroller_lifetime_h = {life_h}"
                 )
                 if plan.parent:
                     federation.parent_addresses[plan.controller] = link(

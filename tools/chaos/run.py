@@ -231,11 +231,11 @@ class Run:
         with ThreadPoolExecutor() as pool:
             return self._retry(lambda: list(pool.map(partial(snapshot, self._cluster), replicas)))
 
-    def _wait(self, obstacles: Callable[[], Iterable[str]]) -> None:
-        """Waits until there are no obstacles."""
+    def _wait(self, blockers: Callable[[], Iterable[str]]) -> None:
+        """Waits until there are no blockers."""
 
         def check() -> None:
-            remaining = list(obstacles())
+            remaining = list(blockers())
             assert not remaining, "; ".join(remaining)
 
         self._retry(check)

@@ -62,7 +62,7 @@ class LocalCertificates:
         write_file(self.authority_file(domain), known, private=False)
 
     def authority(self, domain: str) -> Path:
-        """Directory of a domain's authority, for `souverixctl pki issue --authority`."""
+        """Directory of a domain's authority, for `souverixctl pki issue --ca-dir`."""
         return self._directory / f"ca-{domain}"
 
     def issuer(self, domain: str) -> Authority:

@@ -354,7 +354,7 @@ class LocalFederation(LocalLayout):
         ]
         if self.secured:
             command += ["--tls", str(self.certificates.leaf(domain, Kind.RELAY, "simulator"))]
-            command += ["--authority", str(self.certificates.authority(domain))]
+            command += ["--ca-dir", str(self.certificates.authority(domain))]
         return self._start(f"agents/{domain}", command)
 
     def start_program(self, name: str, command: Sequence[str]) -> RunningProcess:

@@ -288,7 +288,7 @@ class LocalLayout:
             config["tls"] = {"directory": str(leaf)}
         if domain in self.enrolling:
             listen["enrollment_address"] = self.enrollment_address(domain, replica)
-            config["authority"] = {"directory": str(self.certificates.authority(domain))}
+            config["ca"] = {"directory": str(self.certificates.authority(domain))}
         if plan.parent:
             config["parent"] = {
                 "controller": self.plan(plan.parent).controller,

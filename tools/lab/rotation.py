@@ -67,7 +67,7 @@ class Operator:
         like = parse_der(self.status(domain).certificates[0])
         new = rotation_pb2.NewRoot(
             succession=sign_succession(self.root, successor.certificate),
-            authority=to_der(successor.issue_successor(like.public_key(), like, now)),
+            ca_certificate=to_der(successor.issue_successor(like.public_key(), like, now)),
         )
         self.call(rotation_pb2.StartRotationRequest(domain=domain, new_root=new, **fields))
         self.root = successor

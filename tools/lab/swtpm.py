@@ -1,4 +1,4 @@
-"""Simulated TPMs, each a process of swtpm, and a maker who certifies their endorsement keys."""
+"""Simulated TPMs, each a process of swtpm, and a manufacturer who certifies their endorsement keys."""
 
 import shutil
 import subprocess
@@ -51,10 +51,10 @@ def is_installed() -> bool:
     return shutil.which("swtpm") is not None
 
 
-class Maker:
-    """A maker of TPMs. Its certificates have the form of the TCG's EK Credential Profile."""
+class Manufacturer:
+    """A manufacturer of TPMs. Its certificates have the form of the TCG's EK Credential Profile."""
 
-    def __init__(self, name: str = "Example TPM maker") -> None:
+    def __init__(self, name: str = "Example TPM manufacturer") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         public = self._key.public_key()
@@ -111,7 +111,7 @@ class Swtpm:
 
     def __init__(
         self,
-        maker: Maker | None = None,
+        manufacturer: Manufacturer | None = None,
         endorsement_keys: Sequence[str] = ("p256",),
         banks: Sequence[str] = (),
         state: Path | None = None,
@@ -122,7 +122,7 @@ class Swtpm:
         self._process: subprocess.Popen[bytes] | None = None
         self.path = self._directory / "tpm"
         self.tpm = Tpm(self.path)
-        self.maker = maker or Maker()
+        self.manufacturer = manufacturer or Manufacturer()
         self.fingerprints: list[str] = []
         self.certificates: list[bytes] = []
         try:
@@ -177,11 +177,11 @@ class Swtpm:
         self._call(_Command.CLEAR, [_PLATFORM])
 
     def replace(self, endorsement_keys: Sequence[str] = ("p256",)) -> None:
-        """Puts a new TPM of the same maker at the same path."""
+        """Puts a new TPM of the same manufacturer at the same path."""
         self.stop()
         shutil.rmtree(self._state)
         # Nobody may find it before it has its certificates.
-        with Swtpm(self.maker, endorsement_keys) as new:
+        with Swtpm(self.manufacturer, endorsement_keys) as new:
             shutil.copytree(new._state, self._state)
             self.fingerprints, self.certificates = new.fingerprints, new.certificates
         self.start()
@@ -189,7 +189,7 @@ class Swtpm:
     def clone(self) -> "Swtpm":
         """Starts a copy, as that of a virtual machine. The caller closes it."""
         with connected(self.path, DEADLINE_S):  # so nobody changes the state meanwhile
-            clone = Swtpm(self.maker, state=self._state)
+            clone = Swtpm(self.manufacturer, state=self._state)
         clone.fingerprints, clone.certificates = self.fingerprints, self.certificates
         return clone
 
@@ -198,7 +198,7 @@ class Swtpm:
         self._call(_Command.PCR_EXTEND, [pcr], (1).to_bytes(4) + words(HASH_IDS[bank]) + digest)
 
     def store(self, index: int, data: bytes) -> None:
-        """Writes a new NV index, as a maker does with a certificate."""
+        """Writes a new NV index, as a manufacturer does with a certificate."""
         public = index.to_bytes(4) + words(HASH_IDS["sha256"]) + _CERTIFICATE_ATTRIBUTES.to_bytes(4)
         self._call(
             _Command.NV_DEFINE_SPACE, [_PLATFORM], sized(b"") + sized(public + words(0, len(data)))
@@ -222,7 +222,7 @@ class Swtpm:
                     _Command.EVICT_CONTROL, [_OWNER, handle], profile.handle.to_bytes(4), [PASSWORD]
                 )
             self.fingerprints.append(public.fingerprint)
-            self.certificates.append(self.maker.certify(public.key))
+            self.certificates.append(self.manufacturer.certify(public.key))
             self.store(profile.certificate_index, self.certificates[-1])
         if banks:
             selection = {bank: range(24 if bank in banks else 0) for bank in HASH_IDS}

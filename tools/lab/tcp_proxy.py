@@ -57,7 +57,7 @@ class _Wire:
         self.idle_at_s = 0.0
 
     @property
-    def piece_bytes(self) -> int:
+    def chunk_bytes(self) -> int:
         if self.bytes_per_s is None:
             return CHUNK_BYTES
         return max(1, min(CHUNK_BYTES, self.bytes_per_s // SLOW_PIECES_PER_S))
@@ -278,7 +278,7 @@ class TcpProxy:
     ) -> None:
         """Puts pieces on the wire, with their times of arrival. An empty piece follows the last."""
         with contextlib.suppress(OSError):
-            while piece := await reader.read(wire.piece_bytes):
+            while piece := await reader.read(wire.chunk_bytes):
                 await self._flowing.wait()
                 if self._fault is wire.lost_by:
                     connection.lost_bytes = True

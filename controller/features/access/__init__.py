@@ -25,7 +25,7 @@ def install(host: Host) -> None:
     host.serve(revocation_pb2, RevocationService(replica))
     if authenticator is None:
         return
-    addresses = [each for each in (config.listen.address, config.listen.people_address) if each]
+    addresses = [each for each in (config.listen.address, config.listen.user_address) if each]
     host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
     if host.issuer is not None:
         key_monitor = AuthorityKeyMonitor(host.issuer, authenticator.credentials)

@@ -14,7 +14,7 @@ from souverix.v1 import access_pb2
 def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | None:
     """Returns what the log says about a link of the certificate's owner. None: it is a person."""
     if caller.kind is Kind.CONTROLLER:
-        return access_pb2.LinkCheck(refusal=_why_no_child(replica, caller))
+        return access_pb2.LinkCheck(rejection=_why_no_child(replica, caller))
     if caller.kind in (Kind.NODE, Kind.RELAY):
         return _check_node(replica, caller)
     return None
@@ -36,17 +36,17 @@ def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
     domain = known.domain if known else config.controller.domain
     if domain != caller.domain and not state.authority.is_within(domain, caller.domain):
         return access_pb2.LinkCheck(
-            refusal=f"a certificate of domain {caller.domain} is not accepted for {node} here; dial that domain's "
+            rejection=f"a certificate of domain {caller.domain} is not accepted for {node} here; dial that domain's "
             "controller, or enroll the machine here"
         )
     try:
         home = find_home(state, config.controller.id, node)
     except ConnectionRejected as refusal:
-        return access_pb2.LinkCheck(refusal=str(refusal))
+        return access_pb2.LinkCheck(rejection=str(refusal))
     if home is not None:
         return access_pb2.LinkCheck(agent_key=pinned_key(state, home.domain, node))
     if config.agents.enrollment == "open":
         return access_pb2.LinkCheck()
     return access_pb2.LinkCheck(
-        refusal=f"{node} is not known here; create it with 'souverixctl create node {node}'"
+        rejection=f"{node} is not known here; create it with 'souverixctl create node {node}'"
     )

@@ -128,7 +128,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         if not self._replica.revocations.has_room(domain, subject):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
-                "REVOCATIONS_FULL",
+                "TOO_MANY_REVOCATIONS",
                 f"{MAX_IN_FORCE} revocations of domain {domain} are in force, as many as may be; replace its "
                 "authority, which ends every certificate that it issued",
                 {"domain": domain},

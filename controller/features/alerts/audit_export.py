@@ -77,7 +77,7 @@ def frame_of(entry: audit_pb2.AuditEntry) -> bytes:
                 record[field] = record[field][:-1]  # JSON needs up to 12 bytes for a character.
         while len(text := json.dumps(document)) > MAX_MESSAGE_BYTES - _HEADER_BYTES and changes:
             del changes[len(changes) // 2 :]
-            record["changesCut"] = True
+            record["changesTruncated"] = True
     severity = _SEVERITIES.get(entry.record.outcome, _INFORMATIONAL)
     return frame(severity, entry.time.ToMilliseconds(), entry.controller, text)
 

@@ -83,7 +83,7 @@ class AttentionFeed:
         self._signals = signals
         self._limits = replica.config.attention.limits()
         self.weights: Weights = replica.config.attention.weights()
-        self.queue = AttentionQueue(self._describe, replica.config.attention.group_above)
+        self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
         self._facts = FactSources(self._state, replica.histories.of, self._limits, self._domain)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Sources of conditions, and the names of `_named_sources`.

@@ -40,7 +40,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
 
     sources = FactSources(facts, history, rules.limits(), replica.config.controller.domain)
     sources.begin(time_ms)
-    queue = AttentionQueue(describe, rules.group_above)
+    queue = AttentionQueue(describe, rules.group_threshold)
     nodes = (
         subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
     )

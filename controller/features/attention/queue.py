@@ -1,7 +1,7 @@
 """The items of the attention queue, kept up to date condition by condition.
 
 Conditions are replaced by source: a check of a node, a conflict, or all links. Of each kind in each domain, at most
-`group_above` conditions are shown as single items; more become one group item. So there are few items, however many
+`group_threshold` conditions are shown as single items; more become one group item. So there are few items, however many
 nodes there are, and readers look only at items. Little is stored for each condition, so that a million nodes with
 problems fit into memory.
 
@@ -125,9 +125,9 @@ Describe = Callable[[str], Iterable[Condition]]
 class AttentionQueue:
     """The items of one controller."""
 
-    def __init__(self, describe: Describe, group_above: int) -> None:
+    def __init__(self, describe: Describe, group_threshold: int) -> None:
         self._describe = describe
-        self._group_above = group_above
+        self._group_threshold = group_threshold
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
         #: The conditions that name a relay, and their causes by domain and subject of that relay.
@@ -333,7 +333,7 @@ class AttentionQueue:
 
     def _is_group(self, bucket_key: tuple[AttentionKind, str]) -> bool:
         members = self._buckets[bucket_key].members
-        return len(members) > self._group_above and bool(bucket_key[0].group)
+        return len(members) > self._group_threshold and bool(bucket_key[0].group)
 
     def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[Item]:
         bucket = self._buckets[bucket_key]

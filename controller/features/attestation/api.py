@@ -36,8 +36,8 @@ from federation.errors import InvalidField, WrongState
 from federation.events.aspects import (
     ATTESTATION,
     ATTESTATION_BASELINE,
-    ATTESTATION_DEMAND,
     ATTESTATION_POLICY,
+    ATTESTATION_TRIGGER,
 )
 from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2
@@ -92,8 +92,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             _demand(context, domain, subject, request.reason)
 
         def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
-            demand = ATTESTATION_DEMAND.require(facts, domain, subject)
-            reply.demand_time.CopyFrom(demand.time)
+            demand = ATTESTATION_TRIGGER.require(facts, domain, subject)
+            reply.trigger_time.CopyFrom(demand.time)
 
         return await write(self._replica, request, caller, domain, subject, decide, show)
 
@@ -129,7 +129,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accepted(registers, attestation.public_key, expected, before)
             baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
-            if step_back_ms := attestation.tpm.step_back.time.ToMilliseconds():
+            if step_back_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
                 baseline = replace(baseline, step_back_ms=step_back_ms)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
             context.write(domain, subject, ATTESTATION_BASELINE, message)
@@ -156,11 +156,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
 def _demand(context: WriteContext, domain: str, subject: str, reason: str) -> None:
     """Writes a demand for a statement. Two demands never have the same time."""
     now_ms = context.proposal.wall_ms
-    earlier = ATTESTATION_DEMAND.read(context.proposal, domain, subject)
+    earlier = ATTESTATION_TRIGGER.read(context.proposal, domain, subject)
     if earlier is not None:
         now_ms = max(now_ms, earlier.time.ToMilliseconds() + 1)
-    demand = attestation_pb2.AttestationDemand(time=timestamp(now_ms), reason=reason)
-    context.write(domain, subject, ATTESTATION_DEMAND, demand)
+    demand = attestation_pb2.AttestationTrigger(time=timestamp(now_ms), reason=reason)
+    context.write(domain, subject, ATTESTATION_TRIGGER, demand)
 
 
 def _acceptable(
@@ -207,9 +207,9 @@ def _attestation(
     if baseline is not None:
         reply.baseline.CopyFrom(baseline.body())
         reply.baseline_writer = baseline.principal
-    demand = ATTESTATION_DEMAND.read(facts, domain, subject)
+    demand = ATTESTATION_TRIGGER.read(facts, domain, subject)
     if demand is not None:
-        reply.demand.CopyFrom(demand)
+        reply.trigger.CopyFrom(demand)
     return reply
 
 

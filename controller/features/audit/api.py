@@ -200,14 +200,14 @@ class AuditService(Part):
             )
             yield audit_pb2.VerifyAuditResponse(
                 stream=audit_pb2.StreamVerdict(
-                    stream=log, events=verification.next_offset, fault=verification.log_fault
+                    stream=log, events=verification.next_offset, error=verification.log_fault
                 )
             )
         yield audit_pb2.VerifyAuditResponse(
             summary=audit_pb2.VerifySummary(
                 streams=len(verdicts),
                 events=sum(v.events for v in verdicts),
-                faulty_streams=sum(bool(v.fault) for v in verdicts) + bool(verification.log_fault),
+                corrupt_streams=sum(bool(v.error) for v in verdicts) + bool(verification.log_fault),
                 incomplete_streams=sum(v.HasField("gap") for v in verdicts),
                 head_hash=(verification.log_hash or b"").hex(),
             )

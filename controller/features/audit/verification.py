@@ -37,11 +37,11 @@ class _Check:
     events: int = 0
     removed_events: int = 0
     seals: int = 0
-    fault: str = ""
+    error: str = ""
 
     def record_fault(self, fault: str) -> None:
         """Records a fault. Only the first one is kept."""
-        self.fault = self.fault or fault
+        self.error = self.error or fault
 
 
 class Verification:
@@ -136,9 +136,9 @@ class Verification:
                     events=check.events,
                     removed_events=check.removed_events,
                     seals=check.seals,
-                    intact=not check.fault and stream not in gaps,
+                    intact=not check.error and stream not in gaps,
                     gap=gaps.get(stream),
-                    fault=check.fault,
+                    error=check.error,
                 )
             )
         return results

@@ -15,7 +15,7 @@ from controller.features.backup.making import BackupMaker
 from controller.features.peers.bundles import X25519_BYTES
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
-from controller.rpc.kept_data import check_reader
+from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField
 from federation.state.data_policy import BLOBS, PAYLOADS

@@ -92,7 +92,7 @@ class BackupSchedule:
         self._prefix = f"{identity.id}-{identity.replica}-"
         self._interval_s = self._settings.interval_h * 3600
         # A test restore needs as much space again. A change backup must also leave space for a scheduled one.
-        self._scheduled = _Series("", self._settings.kept, space_factor=2)
+        self._scheduled = _Series("", self._settings.keep, space_factor=2)
         self._on_change = _Series("-change", CHANGE_BACKUPS_KEPT, space_factor=3)
         self._changes = UnsavedChanges(replica)
         self._scratch = self._directory / f".{self._prefix}scratch"
@@ -161,7 +161,7 @@ class BackupSchedule:
         try:
             backup = self._new_backup()
             manifest = await backup.begin()
-            # `backup.kept` may be lower than it was.
+            # `backup.keep` may be lower than it was.
             await asyncio.to_thread(self._delete_oldest, series)
             self._check_disk_space(series.space_factor * manifest.estimated_bytes)
             path = self._directory / file_name(manifest, series.tag)
@@ -214,7 +214,7 @@ class BackupSchedule:
         if free_bytes < needed_bytes:
             raise BackupFailed(
                 f"{self._directory} has {free_bytes // MIB} MiB free, and {needed_bytes // MIB} are needed for a "
-                "backup and its restore on trial: make room, or lower backup.kept"
+                "backup and its restore on trial: make room, or lower backup.keep"
             )
 
     async def _write(self, backup: BackupMaker, path: Path) -> None:

@@ -55,7 +55,7 @@ def forecast(
     return command_pb2.TargetForecast(
         domain=domain,
         ready_count=int(ready.sum()),
-        held_count=int((linked & ~ready).sum()),
+        blocked_count=int((linked & ~ready).sum()),
         waiting_count=len(command.nodes) - int((linked | isolated).sum()),
         isolated_count=int(isolated.sum()),
         maintenance_count=int(snapshot.in_stages(MAINTENANCE, rows).sum()),

@@ -9,7 +9,7 @@ from google.protobuf import json_format
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.features.conflicts.comparison import compare, resource_obstacle
+from controller.features.conflicts.comparison import compare, resource_blocker
 from controller.fleet.assignment.membership import reassigning
 from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
 from controller.fleet.twin.domain import is_known
@@ -151,13 +151,13 @@ class ConflictService(Part):
         if merged is not None:
             await check_templates(merged)
 
-        # Obstacles are raised only here: the request may be a repeat, or go to a controller with a longer history.
+        # Blockers are raised only here: the request may be a repeat, or go to a controller with a longer history.
         def decide(context: WriteContext) -> None:
             _open_values(context.proposal, conflict_id, key)
             _check_etag(context.proposal, key, request.etag)
-            if obstacle := comparison.merge_obstacle or resource_obstacle(context.proposal, key):
+            if blocker := comparison.merge_blocker or resource_blocker(context.proposal, key):
                 raise WrongState(
-                    f"cannot keep both: {obstacle}",
+                    f"cannot keep both: {blocker}",
                     subject=key.subject,
                     domain=key.domain,
                     next_step=f"choose one of the values in `souverixctl describe conflict {conflict_id}`",

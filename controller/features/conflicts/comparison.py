@@ -69,11 +69,11 @@ class Comparison(NamedTuple):
     """The outcome of comparing a conflict's values."""
 
     message: conflict_pb2.ConflictComparison
-    #: The validated value with the changes of all sides, or None if `message.merge_obstacle` is set.
+    #: The validated value with the changes of all sides, or None if `message.merge_blocker` is set.
     merged: Any = None
 
 
-class _Obstacle(Exception):
+class _Blocker(Exception):
     """The values cannot be compared or merged. The message tells the user why."""
 
 
@@ -98,27 +98,27 @@ async def compare(replica: Replica, conflict_id: str) -> Comparison:
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
             current = state.winner(key)
-            if current and not (key in state.conflicts.open_keys or resource_obstacle(state, key)):
+            if current and not (key in state.conflicts.open_keys or resource_blocker(state, key)):
                 value = current.body()
                 message.resolution = await _resolution(history, base, sides, value)
                 message.current.CopyFrom(await asyncio.to_thread(_diff, key.aspect, base, value))
-            raise _Obstacle("the conflict is resolved")
-        if obstacle := resource_obstacle(state, key):
-            raise _Obstacle(obstacle)
+            raise _Blocker("the conflict is resolved")
+        if blocker := resource_blocker(state, key):
+            raise _Blocker(blocker)
         document, overlaps = await _merge_sides(history, sides)
         if overlaps:
             fields = [_field_name(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED]]
             message.overlapping_fields.extend(fields)
-            raise _Obstacle(f"the changes overlap in {cut(', '.join(fields))}")
+            raise _Blocker(f"the changes overlap in {cut(', '.join(fields))}")
         merged = await asyncio.to_thread(_validated, key.aspect, document, base, sides)
-    except _Obstacle as error:
-        message.merge_obstacle = str(error)
+    except _Blocker as error:
+        message.merge_blocker = str(error)
         return Comparison(message)
     message.merged.CopyFrom(await asyncio.to_thread(_diff, key.aspect, base, merged))
     return Comparison(message, merged)
 
 
-def resource_obstacle(facts: Facts, key: Key) -> str:
+def resource_blocker(facts: Facts, key: Key) -> str:
     """Returns why no values of `key` can be merged now, whatever their content, or an empty string."""
     domain, subject, aspect = key
     if aspect == EXISTENCE:
@@ -135,7 +135,7 @@ def resource_obstacle(facts: Facts, key: Key) -> str:
 
 
 class _History:
-    """Reads the writes of one key. Its methods raise `_Obstacle` if a write that they need is unavailable."""
+    """Reads the writes of one key. Its methods raise `_Blocker` if a write that they need is unavailable."""
 
     def __init__(self, replica: Replica, key: Key) -> None:
         self._key = key
@@ -145,13 +145,13 @@ class _History:
     async def sides(self, dots: Sequence[Dot]) -> list[Write]:
         """Returns the conflicting writes."""
         if not 2 <= len(dots) <= MAX_SIDES:
-            raise _Obstacle(f"only conflicts of 2 to {MAX_SIDES} values are compared")
+            raise _Blocker(f"only conflicts of 2 to {MAX_SIDES} values are compared")
         sides = await self._retained(dots)
         if len(sides) < len(dots):
-            raise _Obstacle(_NOT_RETAINED)
+            raise _Blocker(_NOT_RETAINED)
         # The context of such a write does not describe the version that its writer edited.
         if any(event_pb2.Event.FromString(side.raw).HasField("moved_from") for side in sides):
-            raise _Obstacle("the common version is unknown, because the node moved between domains")
+            raise _Blocker("the common version is unknown, because the node moved between domains")
         return sides
 
     async def value_at(self, context: Context) -> Any:
@@ -162,14 +162,14 @@ class _History:
         # A compacted write does not matter if a retained one has replaced it.
         known = join((write.context, write.dot) for write in newest)
         if not all(covers(known, dot) for dot in context):
-            raise _Obstacle(_NOT_RETAINED)
+            raise _Blocker(_NOT_RETAINED)
         return winner_of(self._key, newest, self._state.rank).body()
 
     async def _retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:
             events = [await self._reader.event(EventRef(self._key, dot)) for dot in dots]
         except OutOfReach as error:
-            raise _Obstacle("the history of the resource is too large to read") from error
+            raise _Blocker("the history of the resource is too large to read") from error
         return [event.write for event in events if event is not None]
 
 
@@ -195,7 +195,7 @@ async def _resolution(history: _History, base: Any, sides: Sequence[Write], curr
     for side in sides:
         if side.body() == current:
             return f"the current value is the one written at {side.origin.controller}"
-    with contextlib.suppress(_Obstacle):
+    with contextlib.suppress(_Blocker):
         document, overlaps = await _merge_sides(history, sides)
         merged = await asyncio.to_thread(_validated, sides[0].aspect, document, base, sides)
         if not overlaps and merged == current:
@@ -204,10 +204,10 @@ async def _resolution(history: _History, base: Any, sides: Sequence[Write], curr
 
 
 def _document(value: Any) -> Document:
-    """Returns the fields of a value that users write. Raises `_Obstacle` if the conversion would lose any."""
+    """Returns the fields of a value that users write. Raises `_Blocker` if the conversion would lose any."""
     document = MessageToDict(value, preserving_proto_field_name=True)
     if ParseDict(document, type(value)()) != value:
-        raise _Obstacle("a value has fields that this controller's version does not know")
+        raise _Blocker("a value has fields that this controller's version does not know")
     document.pop("config_hash", None)
     # The JSON mapping omits empty maps, but removing the last label must not overlap with adding another one.
     for field in value.DESCRIPTOR.fields:
@@ -217,12 +217,12 @@ def _document(value: Any) -> Document:
 
 
 def _validated(aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]) -> Any:
-    """Returns a merged document as the value to store. Raises `_Obstacle` if an update would not accept it."""
+    """Returns a merged document as the value to store. Raises `_Blocker` if an update would not accept it."""
     no_labels = {"labels": None}
     if aspect not in _VALIDATORS and all(
         _document(side.body()) | no_labels != document | no_labels for side in sides
     ):
-        raise _Obstacle(f"only the labels of {aspect} values can be merged")
+        raise _Blocker(f"only the labels of {aspect} values can be merged")
     value = ParseDict(document, aspect.message())
     try:
         check_size(value, "spec")
@@ -230,7 +230,7 @@ def _validated(aspect: Aspect, document: Document, base: Any, sides: Sequence[Wr
         if aspect in _VALIDATORS:
             _VALIDATORS[aspect](value)
     except InvalidWrite as error:
-        raise _Obstacle(f"the merged value is invalid: {error}") from error
+        raise _Blocker(f"the merged value is invalid: {error}") from error
     return value
 
 

@@ -7,7 +7,7 @@ from controller.features.domains.availability_api import AvailabilityReports
 from controller.features.domains.governance import Governance
 from controller.features.domains.lag_api import DomainLags
 from controller.features.domains.lag_recorder import LagRecorder
-from controller.features.domains.name_clashes import NameClashes
+from controller.features.domains.name_collisions import NameCollisions
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
 from controller.features.domains.registration import ChildRegistration
@@ -23,7 +23,7 @@ def install(host: Host) -> None:
     host.run_on_leader(lags, needs_signing_key=False)
     host.run_on_leader(counts, needs_signing_key=False)
     host.run_on_leader(OutageRecorder(replica))
-    host.run_on_leader(NameClashes(replica))
+    host.run_on_leader(NameCollisions(replica))
     host.run_always(SettingsReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts)
     host.serve(

@@ -413,9 +413,9 @@ class DomainMethods(Part):
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:
     """Raises `InvalidField` if a domain without a controller of its own keeps data: its data is already elsewhere."""
-    if spec.kept_data and not controller:
+    if spec.restricted_data and not controller:
         raise InvalidField(
-            "spec.kept_data",
+            "spec.restricted_data",
             "needs a controller of the domain's own: set it for the domain whose controller serves this one",
         )
 

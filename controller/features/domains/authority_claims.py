@@ -38,16 +38,21 @@ async def claims_on(
     record, term = state.authority.records[domain], state.authority.term_of(domain)
     winner = state.winner(key)
     if winner is None:
-        return [_claim(record.master_of_record, "IN_FORCE", term)]
+        return [_claim(record.master_of_record, "ACTIVE", term)]
     time_ms = effective_ms(state, key, winner)
-    claims = [_claim(record.master_of_record, "IN_FORCE", term, time_ms)]
+    claims = [_claim(record.master_of_record, "ACTIVE", term, time_ms)]
     if record.next_master:
         claims.append(_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
         concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
         if concurrent.master_of_record != record.master_of_record:
             claims.append(
-                _claim(concurrent.master_of_record, "RIVAL", (*term[:-1], concurrent.term), time_ms)
+                _claim(
+                    concurrent.master_of_record,
+                    "CONFLICTING",
+                    (*term[:-1], concurrent.term),
+                    time_ms,
+                )
             )
     # The controller that wrote the record knows of it, and so do peers that have acknowledged everything.
     informed = {replica.config.controller.id, winner.origin.controller}
@@ -64,7 +69,7 @@ async def claims_on(
             if controller not in informed:
                 heard = await _last_heard(replica, domain, controller)
                 if heard is not None and heard[0] < term:
-                    claims.append(_claim(controller, "NOT_HEARD_SINCE", *heard))
+                    claims.append(_claim(controller, "FORMER", *heard))
     return claims
 
 
@@ -73,7 +78,7 @@ def _claim(
 ) -> authority_pb2.AuthorityClaim:
     return authority_pb2.AuthorityClaim(
         controller=controller,
-        standing=f"AUTHORITY_CLAIM_STANDING_{status}",
+        status=f"AUTHORITY_CLAIM_STATUS_{status}",
         term_path=term_path,
         time=timestamp(time_ms) if time_ms is not None else None,
     )

@@ -1,4 +1,4 @@
-"""EndorsementService: lists of endorsement keys, and makers of TPMs."""
+"""EndorsementService: lists of endorsement keys, and manufacturers of TPMs."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
-from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
+from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
 from federation.state.state import Applied
 from souverix.internal.v1.facts_pb2 import Existence
-from souverix.tpm.endorsement import MakerAuthorities
+from souverix.tpm.endorsement import ManufacturerAuthorities
 from souverix.v1 import endorsement_pb2
 
 #: Most entries of one request. Other calls wait while they are drafted.
 MAX_ENTRIES = 200
 
-#: Most bytes of a maker's certificates: 64 with RSA keys, and half of what an event may have.
+#: Most bytes of a manufacturer's certificates: 64 with RSA keys, and half of what an event may have.
 MAX_CERTIFICATES_BYTES = 128 * 1024
 
 
@@ -149,12 +149,12 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             self._index.note(self._state, key.domain, key.subject)
 
 
-class TpmMakerMethods(ResourceMethods[endorsement_pb2.TpmMaker]):
-    """The makers of one replica."""
+class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
+    """The manufacturers of one replica."""
 
-    kind = ResourceKind(endorsement_pb2.TpmMaker, hardware.MAKERS, TPM_MAKER)
+    kind = ResourceKind(endorsement_pb2.TpmManufacturer, hardware.MANUFACTURERS, TPM_MANUFACTURER)
 
-    def check(self, spec: endorsement_pb2.TpmMakerSpec) -> None:
+    def check(self, spec: endorsement_pb2.TpmManufacturerSpec) -> None:
         """Checks the certificates. Raises `InvalidWrite`."""
         check_text(spec.certificates, "spec.certificates", MAX_CERTIFICATES_BYTES)
         if "PRIVATE KEY" in spec.certificates:
@@ -162,11 +162,13 @@ class TpmMakerMethods(ResourceMethods[endorsement_pb2.TpmMaker]):
                 "spec.certificates", "has a private key, which every viewer could read"
             )
         try:
-            MakerAuthorities(spec.certificates)
+            ManufacturerAuthorities(spec.certificates)
         except ValueError as error:
             raise InvalidField("spec.certificates", str(error)) from error
 
-    def complete(self, resource: endorsement_pb2.TpmMaker, facts: Facts, subject: str) -> None:
+    def complete(
+        self, resource: endorsement_pb2.TpmManufacturer, facts: Facts, subject: str
+    ) -> None:
         """Adds the roots."""
         if authorities := hardware.authorities_at(facts, resource.domain, subject):
             resource.roots.update(authorities.roots)

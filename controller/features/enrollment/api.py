@@ -16,7 +16,7 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.children import check_can_delegate
-from controller.features.enrollment.makers import is_orphaned, predates_revocation, role_for
+from controller.features.enrollment.manufacturers import is_orphaned, predates_revocation, role_for
 from controller.features.enrollment.replacement import why_not_replaceable
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
@@ -97,7 +97,7 @@ class _IssuerMethods(ResourceMethods[M]):
         if domain == self._own_domain:
             cause = f"the controller of {domain} has no certificate authority, so it cannot enroll machines"
             next_step = (
-                "add [tls], [authority] and listen.enrollment_address to its configuration, "
+                "add [tls], [ca] and listen.enrollment_address to its configuration, "
                 'as the guide "Enroll machines" says'
             )
         elif record is not None and not record.controller:

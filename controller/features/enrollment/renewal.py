@@ -83,7 +83,7 @@ class Renewals:
             # Certificates of domains below are known here, too. Issued here, they would be valid in a
             # larger scope.
             raise EnrollmentRefused(
-                "RENEWAL_FOREIGN",
+                "RENEWAL_WRONG_DOMAIN",
                 f"the certificate of {identity.principal} is of domain {identity.domain}, and this is the controller "
                 f"of {own_domain}; ask that domain's",
                 domain=own_domain,
@@ -96,7 +96,7 @@ class Renewals:
         current = parse_pem(client.leaf)[0]
         if not is_proven(current, nonce, request, signature):
             raise EnrollmentRefused(
-                "RENEWAL_PROOF_WRONG",
+                "RENEWAL_PROOF_INVALID",
                 f"the signature is not by the key of the certificate of {identity.principal}",
             )
         key = key_in(request)
@@ -202,9 +202,9 @@ def no_authority(domain: str) -> ServiceError:
     # machine makes this call, and the caller does nothing wrong.
     return ServiceError(
         grpc.StatusCode.UNIMPLEMENTED,
-        "AUTHORITY_NOT_HELD",
+        "CA_UNAVAILABLE",
         f"this controller holds no certificate authority of {domain}; renew by files "
-        "(souverixctl pki issue --replace), or configure [authority]",
+        "(souverixctl pki issue --replace), or configure [ca]",
         {"domain": domain},
     )
 

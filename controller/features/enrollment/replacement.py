@@ -72,7 +72,7 @@ def draft_replacement(
         raise EnrollmentRefused(
             "REPLACEMENT_REJECTED",
             f"{controller} has used one of these keys before; join with an empty data directory, and with a new "
-            "--authority-key if you use one",
+            "--ca-key if you use one",
             domain=domain,
         )
     streams = streams_below(state, controller, domain)

@@ -13,7 +13,7 @@ from souverix.tpm.credentials import make_credential
 from souverix.tpm.structures import KeyKind, Public, StructureError, verified_attest
 from souverix.trust.renewal import tpm_claim_digest
 
-#: Most endorsement keys in a claim. Makers certify two or three, and each costs the controller an encryption.
+#: Most endorsement keys in a claim. Manufacturers certify two or three, and each costs the controller an encryption.
 MAX_ENDORSEMENT_KEYS = 4
 
 #: Longest key. One of RSA 2048 with a policy has about 330 bytes, and the log keeps the attestation key.
@@ -87,4 +87,4 @@ def _key(data: bytes, kind: KeyKind) -> Public:
 
 
 def _wrong(why: str) -> EnrollmentRefused:
-    return EnrollmentRefused("TPM_PROOF_WRONG", f"the proof of the TPM is refused: {why}")
+    return EnrollmentRefused("TPM_PROOF_INVALID", f"the proof of the TPM is refused: {why}")

@@ -16,7 +16,7 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, Attempts, Nonces
-from controller.features.enrollment.makers import check_not_lapsed
+from controller.features.enrollment.manufacturers import check_not_lapsed
 from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.tpm_proofs import Claim
@@ -25,7 +25,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import OpenCounts, Record, queue_of, subject_of_tpm
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
-from controller.fleet.enrollment.hardware import listed, maker_of
+from controller.fleet.enrollment.hardware import listed, manufacturer_of
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.enrollment.tpm_admission import Applicant, Site, TpmAdmission, Verdict
 from controller.fleet.facts import Facts, exists, home_of, resource_name
@@ -119,15 +119,15 @@ class TpmEnrollments(Part):
         said = claim.message
         if said.token:
             check_not_lapsed(self._replica, said.token)
-        makers = {}
+        manufacturers = {}
         for key, offered in zip(claim.endorsement_keys, said.endorsement_keys, strict=True):
             entry = listed(self._state, self._own_domain, key.fingerprint)
             domain = entry.domain if entry is not None else self._own_domain
-            makers[key.fingerprint] = maker_of(
+            manufacturers[key.fingerprint] = manufacturer_of(
                 self._state, domain, offered.certificate, key.key, wall_clock_ms()
             )
         return Applicant(
-            makers,
+            manufacturers,
             said.attestation_key,
             claim.tls_key.point,
             claim.secrets_key.point,
@@ -257,7 +257,7 @@ class TpmEnrollments(Part):
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
             action = "certificate.enrolled" if record.certificate else "enrollment.requested"
             if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
-                action = "enrollment.clone_found"
+                action = "enrollment.clone_detected"
             entry = _audit_of(
                 record, action, resource_name(domain, subject), principal, applicant.source
             )

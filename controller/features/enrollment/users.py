@@ -117,7 +117,7 @@ class UserAdmission:
             write(f"domains/{domain}", CERTIFICATE_AUTHORITY, fact)
         audit = audit_pb2.AuditRecord(
             principal=record.create_principal,
-            action="administrator.named",
+            action="administrator.created",
             resource=resource_name(domain, _FIRST_BINDING),
             source="souverix-controller init",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,

@@ -71,7 +71,7 @@ class Wipes(Part):
                 public_key, message, request.signature
             ):
                 raise EnrollmentRefused(
-                    "WIPE_PROOF_WRONG",
+                    "WIPE_PROOF_INVALID",
                     f"{departing.principal} did not sign that it has carried out this order",
                 )
             # A copy of an earlier disk may wipe itself, but does not speak for the node.
@@ -148,4 +148,4 @@ def _is_open(facts: Facts, departing: _DepartingNode) -> bool:
 
 
 def _not_ordered(principal: str) -> EnrollmentRefused:
-    return EnrollmentRefused("NO_WIPE_ORDERED", f"{principal} is not to wipe itself")
+    return EnrollmentRefused("WIPE_NOT_REQUESTED", f"{principal} is not to wipe itself")

@@ -91,7 +91,7 @@ class QuarantineReconciler(Reconciler[str]):
             resource=f"domains/{key.domain}/{subject}",
             reason=self._due[subject].name,
             message=request.reason,
-            way=audit_pb2.AUDIT_WAY_RULE,
+            origin=audit_pb2.AUDIT_ORIGIN_RULE,
         )
         self.audit(proposal, key.domain, record)
 

@@ -9,15 +9,15 @@ from controller.auth.caller import Caller
 from controller.auth.client_identity import published_authorities
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
-from controller.features.moves.effects import NodeChange, NodeChanges, effects, released_policies
-from controller.features.moves.obstacles import (
+from controller.features.moves.blockers import (
     MAX_NAMED,
+    blockers,
     left_behind,
     lives_in,
-    obstacles,
     rotations,
     unable_to_follow,
 )
+from controller.features.moves.effects import NodeChange, NodeChanges, effects, released_policies
 from controller.features.moves.progress import absent_nodes, move_message
 from controller.features.moves.slices import over_nodes
 from controller.fleet.domain_rules import approval_domain_of
@@ -83,7 +83,7 @@ class MoveMethods(Part):
 
         def decide(context: WriteContext) -> None:
             self._check_ids(move)
-            if found := list(self._obstacles(move, changes, unable, context.proposal.wall_ms)):
+            if found := list(self._blockers(move, changes, unable, context.proposal.wall_ms)):
                 raise WrongState(f"{source} cannot move now: {'; '.join(found)}", domain=source)
             if self._replica.credentials is not None:
                 move.authority = to_der(published_authorities(state, source)[0])
@@ -249,7 +249,7 @@ class MoveMethods(Part):
         if taken := why_successor_taken(self._state, move):
             raise AlreadyExists(taken, domain=move.successor, next_step=NEW_ID)
 
-    def _obstacles(
+    def _blockers(
         self, move: DomainMove, changes: list[NodeChange], unable: list[str], now_ms: int
     ) -> Iterator[str]:
         state, freshness = self._state, freshness_of(self._replica)
@@ -258,7 +258,7 @@ class MoveMethods(Part):
                 yield f"the controller of {domain} is not in sync with {move.coordinator}: wait for its link"
         if state.authority.records[move.source].sync.mode in _VISITING:
             yield f"{move.source} has no lasting link: set its sync to continuous for the move"
-        found = list(obstacles(state, move.source, move.ancestor, self._own_domain, now_ms))
+        found = list(blockers(state, move.source, move.ancestor, self._own_domain, now_ms))
         yield from found
         if unable:
             yield left_behind(unable)

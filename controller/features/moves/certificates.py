@@ -32,7 +32,7 @@ def certify_successor(parent: Authority, move: DomainMove, now: datetime) -> lis
         move.successor,
         now,
         # The first name is that of the former path.
-        also_names=(permitted_dns_names(former) or ())[1:],
+        permit_dns=(permitted_dns_names(former) or ())[1:],
         may_delegate=constraints is not None and constraints.path_length is None,
     )
     return [to_der(each) for each in (certificate, *parent.intermediates)]
@@ -46,7 +46,7 @@ def successor_authority(
     authority = Authority.opened(former.key, chain, own.roots, now)
     if authority.path[-2:] != (move.parent, move.successor):
         message = f"the offered authority is that of {' > '.join(authority.path)}"
-        raise CertificateRefused(Reason.OUT_OF_REACH, message)
+        raise CertificateRefused(Reason.OUT_OF_SCOPE, message)
     return authority
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from controller.features.moves.obstacles import MAX_NAMED
+from controller.features.moves.blockers import MAX_NAMED
 from controller.features.moves.slices import over_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import approval_domain_of

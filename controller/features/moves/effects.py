@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from controller.features.moves.obstacles import MAX_NAMED, lives_in
+from controller.features.moves.blockers import MAX_NAMED, lives_in
 from controller.fleet.desired.effective import (
     PolicyAt,
     declared_in,
@@ -30,12 +30,12 @@ _INHERITED = {
     "artifacts": "artifacts",
     "vex-documents": "VEX documents",
     "exemptions": "exemptions",
-    "tpm-makers": "TPM makers",
+    "tpm-manufacturers": "TPM manufacturers",
 }
 
 #: The fields of a domain's description that apply to the domains below it.
 _RULES = (
-    "drift_correction", "quarantine", "constraints", "freezes", "requires_approval", "kept_data", "child_limits",
+    "drift_correction", "quarantine", "constraints", "freezes", "requires_approval", "restricted_data", "child_limits",
     "requires_hardware_keys",
 )  # fmt: skip
 

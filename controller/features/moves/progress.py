@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.features.moves.obstacles import must_follow
+from controller.features.moves.blockers import must_follow
 from controller.fleet.attestation.bindings import in_force
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts

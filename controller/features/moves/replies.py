@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from controller.features.moves.blockers import arrivals, blockers, left_behind, unable_to_follow
 from controller.features.moves.certificates import (
     certify_successor,
     controller_chain,
     successor_authority,
 )
-from controller.features.moves.obstacles import arrivals, left_behind, obstacles, unable_to_follow
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.features.moves.slices import over_nodes
 from controller.fleet import recovery
@@ -116,8 +116,8 @@ class MoveReplies(Reconciler[tuple[str, int]]):
 
         Raises `WrongState`, `AuthorityNotHeld`, `TrustError`.
         """
-        for obstacle in self._obstacles(move, self.replica.steady_clock.now_ms()):
-            raise WrongState(obstacle)
+        for blocker in self._blockers(move, self.replica.steady_clock.now_ms()):
+            raise WrongState(blocker)
         credentials = self.replica.credentials
         tls = await self._tls_of_successor(move, credentials.current) if credentials else None
         try:
@@ -129,7 +129,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         def close(proposal: Proposal) -> None:
             # The state does not show what earlier requests of this commit have begun.
             drafted = {write.aspect for _, write in proposal.drafts_since(START)}
-            is_clear = drafted.isdisjoint(_WORK) and not self._obstacles(move, proposal.wall_ms)
+            is_clear = drafted.isdisjoint(_WORK) and not self._blockers(move, proposal.wall_ms)
             if is_clear and Phase(moves.current(self.state, move).phase) == Phase.OFFERED:
                 moves.close(proposal, move, self.replica.signer.public_key)
 
@@ -157,15 +157,13 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         """A successor writes nothing until it has all copies (`federation.state.moves.pause_reason`)."""
         return partial(moves.reply, move=move, answer=MoveReply(serves={}))
 
-    def _obstacles(self, move: DomainMove, now_ms: int) -> list[str]:
+    def _blockers(self, move: DomainMove, now_ms: int) -> list[str]:
         reader = self.state.authority.domain_served_by(move.coordinator) or move.ancestor
-        found = obstacles(self.state, move.source, move.ancestor, reader, now_ms)
+        found = blockers(self.state, move.source, move.ancestor, reader, now_ms)
         return [*found, *arrivals(self.state, move.source)]
 
     def _required_issuer(self) -> Issuer:
         """Raises `WrongState` if this controller holds no authority."""
         if self._issuer is None:
-            raise WrongState(
-                f"it holds no certificate authority of {self._domain}: add [authority]"
-            )
+            raise WrongState(f"it holds no certificate authority of {self._domain}: add [ca]")
         return self._issuer

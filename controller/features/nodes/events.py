@@ -145,11 +145,11 @@ class FleetEvents(Part):
         kept = {
             each.domain: each
             for domain in (domains if EVENT_KIND_LOCAL in kinds else ())
-            for each in freshness.kept_data(domain)
+            for each in freshness.restricted_data(domain)
             if each.kind == OBSERVATIONS
         }
         return node_pb2.ListEventsResponse(
-            as_of_time=freshness.oldest(domains), kept_data=kept.values()
+            as_of_time=freshness.oldest(domains), restricted_data=kept.values()
         )
 
     async def _subjects(

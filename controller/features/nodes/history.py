@@ -101,7 +101,7 @@ def event_message(
         principal=write.principal,
         request_id=caller_request_id(write.request_id),
         unconfirmed=write.unconfirmed,
-        standing=None if key.aspect in HISTORY_ASPECTS else _standing(state, key, write.dot),
+        status=None if key.aspect in HISTORY_ASPECTS else _standing(state, key, write.dot),
         moved_from_domain=event.moved_from.domain,
         report_sequence=event.report_sequence,
     )
@@ -126,15 +126,15 @@ def _is_minor(event: event_pb2.Event, min_severity: observation_pb2.EventSeverit
     return event.HasField("local_event") and event.local_event.severity < min_severity
 
 
-def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStanding:
+def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStatus:
     home = home_of(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = home is not None and home.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
-        return history_pb2.EVENT_STANDING_SUPERSEDED
+        return history_pb2.EVENT_STATUS_SUPERSEDED
     winner = state.winner(key)
     if winner is not None and winner.dot == dot:
-        return history_pb2.EVENT_STANDING_CURRENT
-    return history_pb2.EVENT_STANDING_RIVAL
+        return history_pb2.EVENT_STATUS_CURRENT
+    return history_pb2.EVENT_STATUS_CONFLICTING
 
 
 def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[EventRef]:

@@ -207,10 +207,10 @@ def whole_node(
     node.steps.extend(describe_steps(facts, node.domain, subject))
     verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
-        obstacle = node.effective_desired_state.change_obstacle
-        obstacle.reasons.extend(verdict.reasons)
+        blocker = node.effective_desired_state.change_blocker
+        blocker.reasons.extend(verdict.reasons)
         if verdict.until_ms is not None:
-            set_time(obstacle.end_time, verdict.until_ms)
+            set_time(blocker.end_time, verdict.until_ms)
     for (source, declared), version in sorted(effective.held_back.items()):
         node.effective_desired_state.held_back.add(
             version=version,
@@ -220,11 +220,11 @@ def whole_node(
         )
     for declared, version in versions_in(effective.desired).items():
         release = resolved_release(supply_policy, node.domain, subject, declared.component, version)
-        if release is not None and release.refusal:
+        if release is not None and release.rejection:
             node.effective_desired_state.held_back.add(
                 version=version,
                 declared_by=effective.decided_by[str(declared)],
-                reason=release.refusal,
+                reason=release.rejection,
                 component=declared.component,
             )
     fill_artifacts(node, supply_policy)

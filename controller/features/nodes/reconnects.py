@@ -61,7 +61,7 @@ def _message(replay: Replay) -> reconnect_pb2.Reconnect:
         reports_total=replay.total,
         reports_staged=replay.staged,
         reports_applied=replay.applied,
-        begin_time=date(replay.began_s),
+        start_time=date(replay.began_s),
         resumed_reports=replay.resumed,
         reason=replay.reason,
         rate_per_s=replay.rate_per_s(now_s),

@@ -33,7 +33,7 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.kept_data import redact_restricted_data
+from controller.rpc.restricted_data import redact_restricted_data
 from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState

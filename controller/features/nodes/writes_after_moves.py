@@ -59,7 +59,7 @@ class WritesAfterMoves(Reconciler[str]):
             carried = carry_late_writes(proposal, subject)
         if carried:
             record = audit_pb2.AuditRecord(
-                action="node.late_writes_carried",
+                action="node.late_writes_copied",
                 resource=subject,
                 source="log",
                 message=f"{carried} writes under the domain that {subject} was moved out of were carried over",

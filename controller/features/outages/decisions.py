@@ -92,7 +92,7 @@ class Decisions:
             return None
         served = tree.domain_served_by(stream.origin.controller) or stream.domain
         is_above = not tree.is_within(served, self._link)
-        return outage_pb2.OutageDecision(entry=entry, above=is_above, derived=is_derived)
+        return outage_pb2.OutageDecision(entry=entry, upstream=is_above, derived=is_derived)
 
     def _applies(self, resource: str) -> bool:
         """Tells whether a resource is in the subtree, or is handed down to it."""
@@ -139,4 +139,4 @@ class Decisions:
 
 def _has_written(record: audit_pb2.AuditRecord) -> bool:
     """Tells decisions from reads, refusals and observations."""
-    return bool(record.changes) and record.way != audit_pb2.AUDIT_WAY_CONFLICT
+    return bool(record.changes) and record.origin != audit_pb2.AUDIT_ORIGIN_CONFLICT

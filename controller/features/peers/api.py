@@ -98,10 +98,10 @@ class ControllerService(Part):
             version=VERSION,
             connected_nodes=self._connected_nodes(),
             missing_payloads=self._payloads.missing if sees(self._own_domain) else (),
-            kept_history=[
-                _kept_history("", config.history),
+            retained_history=[
+                _retained_history("", config.history),
                 *(
-                    _kept_history(
+                    _retained_history(
                         each.domain, history_of(config.history, replica.state, each.domain)
                     )
                     for each in config.history.domains
@@ -283,10 +283,12 @@ def _lag(
     return lag
 
 
-def _kept_history(domain: str, kept_history: HistoryRetention) -> controller_pb2.KeptHistory:
-    return controller_pb2.KeptHistory(
+def _retained_history(
+    domain: str, retained_history: HistoryRetention
+) -> controller_pb2.RetainedHistory:
+    return controller_pb2.RetainedHistory(
         domain=domain,
-        reports_days=kept_history.reports_days,
-        state_days=kept_history.state_days,
-        hold=kept_history.hold,
+        reports_days=retained_history.reports_days,
+        state_days=retained_history.state_days,
+        hold=retained_history.hold,
     )

@@ -135,7 +135,7 @@ class BundleMethods(Part):
                 )
                 for number, path in enumerate(volumes, 1):
                     size = (await asyncio.to_thread(path.stat)).st_size
-                    begin = controller_pb2.VolumeBegin(
+                    begin = controller_pb2.VolumeStart(
                         volume=number,
                         volumes=len(volumes),
                         size=size,
@@ -439,7 +439,7 @@ def _check_disk_space(directory: Path, size_bytes: int) -> None:
     if 2 * size_bytes > free_bytes:
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "BUNDLE_NO_ROOM",
+            "BUNDLE_NO_SPACE",
             f"a bundle of {size_bytes} bytes needs twice as much space in {directory}, where {free_bytes} bytes are "
             "free: make room, or leave payloads out of the bundle",
         )

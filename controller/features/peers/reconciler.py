@@ -227,7 +227,7 @@ def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
     resource = f"domains/{dropped.domain}"
     if not dropped.count:
         message = "all events that were dropped from the log have come back"
-        return audit_pb2.AuditRecord(action="events.returned", resource=resource, message=message)
+        return audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
     examples = {
         f"event.{n:02}": set_back.format_dropped_event(each)
         for n, each in enumerate(dropped.events, 1)
@@ -263,6 +263,6 @@ def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
         action="conflict.recorded",
         resource=f"domains/{record.domain}/{record.subject}",
         message=message,
-        way=audit_pb2.AUDIT_WAY_CONFLICT,
+        origin=audit_pb2.AUDIT_ORIGIN_CONFLICT,
         details=details,
     )

@@ -25,7 +25,7 @@ from controller.rpc.writes import write
 from controller.sync.links import Links
 from controller.sync.pending_grants import lost_children
 from federation.errors import InvalidField, NotFound, WrongState
-from federation.events.aspects import CATCH_UP_TARGET, LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
+from federation.events.aspects import CATCH_UP_TARGET, LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
 from federation.state.state import Applied, State
 from federation.sync.grants import Grant, admit
@@ -57,7 +57,7 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues the work if a commit may have made a record due."""
         if (
             applied.authority_changed
-            or applied.of(LOG_SET_BACK, CATCH_UP_TARGET)
+            or applied.of(LOG_ROLLED_BACK, CATCH_UP_TARGET)
             or published_key(self.replica.identity.domain) in applied.of(SECRET_KEY)
             or (self._is_catching_up and any(s.lane is Lane.CONTROL for s in applied.streams))
         ):

@@ -97,7 +97,7 @@ def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
                     run.first_sequence,
                     run.last_sequence,
                     chain_hash,
-                    state=controller_pb2.BATCH_STATE_REFUSED,
+                    state=controller_pb2.BATCH_STATE_REJECTED,
                     reason=run.reason,
                     size_bytes=run.size_bytes,
                     peer=run.peer,
@@ -154,7 +154,7 @@ def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None
             name=batch.name,
         )
     if decision == controller_pb2.BATCH_DECISION_ACCEPT and (
-        batch.state == controller_pb2.BATCH_STATE_REFUSED or batch.reason not in ACCEPTABLE
+        batch.state == controller_pb2.BATCH_STATE_REJECTED or batch.reason not in ACCEPTABLE
     ):
         raise WrongState(
             f"{batch.name} cannot be accepted, because its content is in doubt and not only its key ({batch.reason}); "

@@ -17,8 +17,8 @@ from controller.features.policies.revisions import (
     add_revisions,
     order_warnings,
     removal_warnings,
+    revision_blockers,
     revision_message,
-    revision_obstacles,
     secret_warnings,
 )
 from controller.features.policies.sampling import Candidates
@@ -150,20 +150,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         spec = written.spec if written else stored  # A deletion rolls out under the last strategy.
         if spec.HasField("strategy"):
             snapshot = snapshot_of(self._replica, freshness, subtree)
-            plan, obstacles = plan_rollout(
+            plan, blockers = plan_rollout(
                 state, snapshot, request.name, spec.strategy, effects.updated_rows()
             )
             reply.plan.CopyFrom(plan)
-            reply.obstacles.extend(obstacles)
+            reply.blockers.extend(blockers)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
             reply.warnings.extend(removal_warnings(history))
-        reply.obstacles.extend(
-            revision_obstacles(state, history, written.spec if written else None)
-        )
+        reply.blockers.extend(revision_blockers(state, history, written.spec if written else None))
         if (review := self._replica.release_review) is not None:
             if refused := await refusals(review, AdmissionPolicy(state, 0), domain, stored, spec):
-                reply.obstacles.extend(refused)
+                reply.blockers.extend(refused)
             else:
                 reply.warnings.extend(await limits_below(review, domain, effects.releases))
             reply.vulnerability_changes.extend(await compared(review, effects.releases))

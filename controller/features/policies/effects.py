@@ -76,7 +76,7 @@ class _Effect(NamedTuple):
     field: str
     old_value: str = ""
     new_value: str = ""
-    overruled_by: str = ""
+    overridden_by: str = ""
 
 
 class Effects:
@@ -140,11 +140,11 @@ class Effects:
         reply = policy_pb2.PreviewPolicyResponse(
             node_count=self._candidates.subtree_node_count,
             examined_node_count=self._candidates.subtree_node_count - self._unexamined_count,
-            obstacles=self._unknown_components(),
+            blockers=self._unknown_components(),
             changed_node_count=self._changed_count,
             effect_count=len(effects),
         )
-        ordered = sorted(effects, key=lambda each: (bool(each.overruled_by), -effects[each], each))
+        ordered = sorted(effects, key=lambda each: (bool(each.overridden_by), -effects[each], each))
         for each in ordered[:MAX_EFFECTS]:
             reply.effects.add(
                 **each._asdict(), node_count=effects[each], nodes=self._examples[each]
@@ -159,7 +159,7 @@ class Effects:
         return reply
 
     def _unknown_components(self) -> Iterator[str]:
-        """Yields an obstacle for each component that no node has or would install, which suggests a typo."""
+        """Yields a blocker for each component that no node has or would install, which suggests a typo."""
         if ignored := self._ignored_components - self._updated_components:
             known = self._candidates.components()
             hint = f"; the nodes have {listed(sorted(known))}" if known else ""
@@ -256,7 +256,7 @@ def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
     """Yields the values of a policy that another source overrides with a different value."""
     for source, field in effective.held_back:
         if source == name:
-            yield _Effect(str(field), overruled_by="supply")
+            yield _Effect(str(field), overridden_by="supply")
     for field, contributions in effective.contributions.items():
         own = next((each for each in contributions if each.source == name), None)
         if own is None or own is contributions[-1]:
@@ -267,4 +267,4 @@ def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
             if winner.source != name and _value_of(winner, keys) != _value_of(own, keys):
                 path = f"{field}.{spell_path(keys)}" if keys else str(field)
                 is_own = winner.source.startswith("nodes/")
-                yield _Effect(cut(path), overruled_by="node" if is_own else winner.source)
+                yield _Effect(cut(path), overridden_by="node" if is_own else winner.source)

@@ -51,7 +51,7 @@ def revision_message(
     )
 
 
-def revision_obstacles(
+def revision_blockers(
     state: State, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
 ) -> Iterator[str]:
     """Yields what a user would still have to do after an edit, or after a deletion if `spec` is None."""

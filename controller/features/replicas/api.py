@@ -37,7 +37,7 @@ class ReplicaMethods(Part):
         response = await self._availability.observe()
         lacking = self._content.lacking()
         for each in response.replicas:
-            each.lacks_content = lacking.get(each.id, "")
+            each.missing_content = lacking.get(each.id, "")
         return response
 
     async def delete_replica(

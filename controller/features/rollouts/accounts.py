@@ -32,19 +32,22 @@ def settle_slots(
         used += sum(
             held(account)
             for child in children
-            for holder, account in child.above.items()
+            for holder, account in child.upstream.items()
             if holder != run.holder
         )
     lacking = {child.holder: _lacking(run, child) for child in children}
     # Protobuf maps are unordered, and the order decides which holder gets slots back first.
     ledger = Ledger(
         budget if parent is None else 0,
-        {holder: _account(each) for holder, each in sorted(run.above.items())},
-        {holder: _account(each) for holder, each in run.below.items()},
+        {holder: _account(each) for holder, each in sorted(run.upstream.items())},
+        {holder: _account(each) for holder, each in run.downstream.items()},
     )
     settled = settle(ledger, used, demand, lacking)
-    run.lacking, run.uncovered = settled.lacking, settled.uncovered
-    for accounts, totals in ((run.above, settled.ledger.above), (run.below, settled.ledger.below)):
+    run.needed, run.uncovered = settled.needed, settled.uncovered
+    for accounts, totals in (
+        (run.upstream, settled.ledger.above),
+        (run.downstream, settled.ledger.below),
+    ):
         for holder, account in totals.items():
             if account.granted:
                 accounts[holder].granted, accounts[holder].returned = account
@@ -58,8 +61,8 @@ def held(account: RolloutAccount) -> int:
 
 def has_slots(run: RolloutRun) -> bool:
     """Returns whether a domain uses, needs, holds or has lent any slot."""
-    return bool(run.used or run.lacking) or any(
-        map(held, (*run.above.values(), *run.below.values()))
+    return bool(run.used or run.needed) or any(
+        map(held, (*run.upstream.values(), *run.downstream.values()))
     )
 
 
@@ -70,10 +73,10 @@ def domain_of(holder: str) -> str:
 
 def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
     """Gives up the accounts with holders that were replaced. Only a user's action may cause this."""
-    for holder in set(run.below) - {child.holder for child in children}:
-        run.below[holder].is_written_off = True
+    for holder in set(run.downstream) - {child.holder for child in children}:
+        run.downstream[holder].is_written_off = True
     for holder in _replaced_givers(run, parent):
-        del run.above[holder]
+        del run.upstream[holder]
 
 
 def free_written_off(
@@ -88,13 +91,13 @@ def free_written_off(
         and not _replaced_givers(child, run)
         for child in children
     }
-    for holder, account in list(run.below.items()):
+    for holder, account in list(run.downstream.items()):
         domain = domain_of(holder)
         if domain in retired or (account.is_written_off and is_child_settled.get(domain, True)):
-            del run.below[holder]
+            del run.downstream[holder]
     is_settled = (
         all(is_child_settled.values())
-        and not any(account.is_written_off for account in run.below.values())
+        and not any(account.is_written_off for account in run.downstream.values())
         and not _replaced_givers(run, parent)
     )
     run.settled_epoch = run.epoch if is_settled else ""
@@ -102,22 +105,22 @@ def free_written_off(
 
 def _lacking(run: RolloutRun, child: RolloutRun) -> int:
     """Returns the slots that a child lacks, minus those that are already on their way."""
-    sent = run.below.get(child.holder, RolloutAccount()).granted
-    received = child.above.get(run.holder, RolloutAccount()).granted
-    return max(0, child.lacking - (sent - received))
+    sent = run.downstream.get(child.holder, RolloutAccount()).granted
+    received = child.upstream.get(run.holder, RolloutAccount()).granted
+    return max(0, child.needed - (sent - received))
 
 
 def _merge_totals(
     run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]
 ) -> None:
     """Copies the parent's grants and the children's returns. Their records may be stale, so totals never decrease."""
-    if parent is not None and run.holder in parent.below:
-        account = run.above[parent.holder]
-        account.granted = max(account.granted, parent.below[run.holder].granted)
+    if parent is not None and run.holder in parent.downstream:
+        account = run.upstream[parent.holder]
+        account.granted = max(account.granted, parent.downstream[run.holder].granted)
     for child in children:
-        if run.holder in child.above:
-            account = run.below[child.holder]
-            account.returned = max(account.returned, child.above[run.holder].returned)
+        if run.holder in child.upstream:
+            account = run.downstream[child.holder]
+            account.returned = max(account.returned, child.upstream[run.holder].returned)
 
 
 def _account(account: RolloutAccount) -> Account:
@@ -125,4 +128,4 @@ def _account(account: RolloutAccount) -> Account:
 
 
 def _replaced_givers(run: RolloutRun, parent: RolloutRun | None) -> set[str]:
-    return set(run.above) - {parent.holder if parent is not None else ""}
+    return set(run.upstream) - {parent.holder if parent is not None else ""}

@@ -57,7 +57,7 @@ class Settled(NamedTuple):
     #: Slots that nodes of the own domain may take now.
     available: int
     #: Slots that are needed here and below, and were not there.
-    lacking: int
+    needed: int
     #: Slots that are in use, and that the holder does not have.
     uncovered: int
 

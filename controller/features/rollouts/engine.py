@@ -63,7 +63,7 @@ _NODE_ASPECTS: Final = (
 )
 
 #: Aspects that can affect every run: freezes, approval requirements and clashing domain IDs.
-_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.APPROVAL_REQUIREMENT, aspects.NAME_CLASH)
+_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.APPROVAL_REQUIREMENT, aspects.NAME_COLLISION)
 
 _JOB_ENDED: Final = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 

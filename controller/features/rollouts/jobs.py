@@ -72,7 +72,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
         topmost = replica.authorizer.topmost(OVERRIDING_ROLE, caller, domain)
-        plan, obstacles = plan_rollout(
+        plan, blockers = plan_rollout(
             state,
             snapshot,
             request.name,
@@ -83,9 +83,9 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         if spec.strategy.needs_approval or (
             names_software(spec.action) and approval_domains(state, domain)
         ):
-            obstacles.append("the job requires another user's approval")
+            blockers.append("the job requires another user's approval")
         warnings = [
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),
             *coverage_warnings(replica, domain),
         ]
-        return job_pb2.PreviewJobResponse(plan=plan, obstacles=obstacles, warnings=warnings)
+        return job_pb2.PreviewJobResponse(plan=plan, blockers=blockers, warnings=warnings)

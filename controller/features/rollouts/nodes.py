@@ -380,7 +380,7 @@ def _policy_class(
     )
     is_rollback = is_aborted and revision == id_of(history.stable)
     is_busy = in_progress(outline) not in (None, step)
-    is_held = is_busy or (standing.obstacle and (revision == target or not is_rollback))
+    is_held = is_busy or (standing.blocker and (revision == target or not is_rollback))
     return NodeClass(
         "deferred" if is_held else "ready",
         has_slot=has_slot,

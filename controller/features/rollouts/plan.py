@@ -33,13 +33,13 @@ def plan_rollout(
     *,
     override_domain: str | None = None,
 ) -> tuple[RolloutPlan, list[str]]:
-    """Returns the plan for updating `rows` under the policy or job `name`, and the obstacles to that rollout.
+    """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout.
 
     In an emergency, `override_domain` is the topmost domain whose freezes are overridden.
     """
-    plan, obstacles, owner = RolloutPlan(), list[str](), name.split("/")[1]
+    plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
     if not len(rows):
-        return plan, obstacles
+        return plan, blockers
     is_ready = is_reachable(snapshot, rows) & rollout_filter(strategy.condition, owner)(
         snapshot, rows
     )
@@ -65,7 +65,7 @@ def plan_rollout(
 
     waves = Waves(name, strategy).of(snapshot, rows)
     if not is_ready.any():
-        obstacles.append("no node can be updated now, so the rollout would wait for a canary")
+        blockers.append("no node can be updated now, so the rollout would wait for a canary")
     elif not is_ready[waves == 0].any():
         waves[is_ready.argmax()] = 0  # The rollout adds a canary by name.
 
@@ -82,9 +82,9 @@ def plan_rollout(
                 succeeded=count, succeeded_domains=len(np.unique(domains[in_wave]))
             )
             if missing := why_not_next(wave, at_best):
-                obstacles.append(f"{name_of(wave, index)} would stop with {missing}")
+                blockers.append(f"{name_of(wave, index)} would stop with {missing}")
     plan.estimated_duration.FromSeconds(round(duration_s))
-    return plan, obstacles
+    return plan, blockers
 
 
 def filter_warnings(

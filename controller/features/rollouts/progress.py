@@ -83,11 +83,11 @@ def is_complete(run: RolloutRun) -> bool:
 
 
 def set_state(
-    run: RolloutRun, rollout: Rollout, obstacle: str = "", changed_release: str = ""
+    run: RolloutRun, rollout: Rollout, blocker: str = "", changed_release: str = ""
 ) -> None:
     """Sets the state of the owner's record, and whether it needs a user. See `Surroundings` for the last parameters."""
     run.state, reason = state_in(
-        Situation(rollout, is_complete(run) and not obstacle, changed_release=changed_release)
+        Situation(rollout, is_complete(run) and not blocker, changed_release=changed_release)
     )
     if run.state in HELD:
         run.reason = reason
@@ -97,14 +97,14 @@ def set_state(
     elif run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
         if rollout.job and not total(run.waves, *NODE_STATES):
             run.reason = "no node matched"
-    elif reason := obstacle or _why_starved(run, rollout):
+    elif reason := blocker or _why_starved(run, rollout):
         run.reason, run.is_stalled = reason, True
 
 
 def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
     """Returns why nodes are waiting for slots that will not become free on their own, or an empty string."""
     # While more slots are in use than the budget covers, descendants do not ask for any.
-    needs_slots = run.lacking or (run.uncovered and total(run.waves, "ready"))
+    needs_slots = run.needed or (run.uncovered and total(run.waves, "ready"))
     if not needs_slots or total(run.waves, *IN_PROGRESS):
         return ""
     if run.withholding_domains:

@@ -187,7 +187,7 @@ class RolloutReconciler(Reconciler[Run | str]):
                 resource=run.name,
                 reason=rollout_pb2.RolloutState.Name(after.state),
                 message=after.reason,
-                way=audit_pb2.AUDIT_WAY_ROLLOUT,
+                origin=audit_pb2.AUDIT_ORIGIN_ROLLOUT,
                 details={"revision": after.revision, "released_waves": str(after.released_waves)},
             )
             add_changes(record, changes_between("rollout_run", before, after))

@@ -133,12 +133,12 @@ class _Domain(NamedTuple):
             return
         # The parent knows every slot that it has granted, even if the domain has not confirmed it.
         may_continue = self.is_unreachable and held(
-            record_of(state, run, parent).below[record.holder]
+            record_of(state, run, parent).downstream[record.holder]
         )
         open_waves = (
             record.waves[: record_of(state, run, run.owner).released_waves] if may_continue else ()
         )
-        accounts = record.above.values()
+        accounts = record.upstream.values()
         yield rollout_pb2.RolloutDomain(
             domain=run.domain,
             parent="" if run.is_owner else parent,
@@ -147,7 +147,7 @@ class _Domain(NamedTuple):
             else sum(each.granted for each in accounts),
             returned=sum(each.returned for each in accounts),
             used=record.used,
-            lacking=record.lacking,
+            needed=record.needed,
             silent=total(record.waves, "silent"),
             unreachable=self.is_unreachable,
             may_update=total(open_waves, *ACTIVE, "deferred"),
@@ -211,7 +211,7 @@ class _Domain(NamedTuple):
             case "deferred" if not kind.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred":
-                node.reason = standing.obstacle or self._why_deferred(index, kind, desired)
+                node.reason = standing.blocker or self._why_deferred(index, kind, desired)
             case "ready":
                 node.reason = self._why_waiting(kind)
             case "blocked":
@@ -227,7 +227,7 @@ class _Domain(NamedTuple):
         if kind.may_step:
             return (
                 "waiting for a slot in the budget"
-                if record_of(self.state, run, run.domain).lacking
+                if record_of(self.state, run, run.domain).needed
                 else ""
             )
         if rollout.is_aborted or rollout.is_paused:

@@ -63,7 +63,7 @@ class Surroundings:
     #: Whether the domain's slots come from a controller that cannot see it, and may free them at any time.
     is_unseen: bool = False
     #: For the owner: why some nodes are waiting for a user, and which release no longer has its recorded digest.
-    obstacle: str = ""
+    blocker: str = ""
     changed_release: str = ""
 
 
@@ -135,7 +135,7 @@ def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]
         unreachable=unreachable,
         retired=tree.retired,
         is_unseen=_is_unseen(state, run),
-        obstacle=_obstacle(state, rollout) if run.is_owner else "",
+        blocker=_blocker(state, rollout) if run.is_owner else "",
         changed_release=why_changed(state, target) if target else "",
     )
 
@@ -149,7 +149,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     if record.candidate.node:
         record.candidate.is_unreachable = True
     if not rollout.is_counted_in(record):
-        record.lacking = 0
+        record.needed = 0
 
 
 def next_run(
@@ -247,8 +247,8 @@ def _settle(
     parent, children = around.parent, around.children
     if before.holder == run.holder:
         # A new holder starts without slots, because it may not know which ones are in use.
-        run.above.MergeFrom(before.above)
-        run.below.MergeFrom(before.below)
+        run.upstream.MergeFrom(before.upstream)
+        run.downstream.MergeFrom(before.downstream)
     run.epoch = rollout.epoch if around.lead is None else around.lead.epoch
     if run.epoch != before.epoch:
         write_off(run, parent, children)
@@ -262,7 +262,7 @@ def _settle(
     }
     withholding = {
         domain_of(holder)
-        for holder, each in run.below.items()
+        for holder, each in run.downstream.items()
         if held(each) and holder not in responsive
     }
     withholding.update(*(each.withholding_domains for each in children))
@@ -288,7 +288,7 @@ def _lead(
         run.released_waves = len(run.waves)
     is_held = is_stopping or rollout.is_paused or around.changed_release or not rollout.is_approved
     promotes = not (is_held or rollout.is_stable) and advance(run, rollout)
-    set_state(run, rollout, around.obstacle, around.changed_release)
+    set_state(run, rollout, around.blocker, around.changed_release)
     if (run.state, run.revision) == (before.state, before.revision):
         run.state_time.CopyFrom(before.state_time)
     return promotes
@@ -308,7 +308,7 @@ def _is_unseen(state: State, run: Run) -> bool:
     )
 
 
-def _obstacle(state: State, rollout: Rollout) -> str:
+def _blocker(state: State, rollout: Rollout) -> str:
     """Returns why nodes are waiting for an approval or for a missing release, or an empty string."""
     run = rollout.run
 

@@ -91,9 +91,9 @@ class RotationService(Part):
         self, request: rotation_pb2.StartRotationRequest, caller: Caller
     ) -> rotation_pb2.StartRotationResponse:
         """Begins a rotation. Raises `InvalidField` for a time in the future, and for a new root that is not valid."""
-        stolen_ms = optional_ms(request, "stolen_time")
+        stolen_ms = optional_ms(request, "compromise_time")
         if stolen_ms is not None and not 0 < stolen_ms <= wall_clock_ms():
-            raise InvalidField("stolen_time", "must be in the past, and after 1970")
+            raise InvalidField("compromise_time", "must be in the past, and after 1970")
         rotation_id = generated_id(caller, request.request_id, ID_DIGITS)
 
         def start(_: Facts, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
@@ -267,7 +267,7 @@ class RotationService(Part):
         if self._state.authority.records[trust.fact.domain].parent:
             raise InvalidField("new_root", "is for the root's domain only")
         with _as_invalid("new_root"):
-            root, authority = parse_der(new.succession.next), parse_der(new.authority)
+            root, authority = parse_der(new.succession.next), parse_der(new.ca_certificate)
             if root not in successors(roots, [new.succession]):
                 raise InvalidField("new_root", "is not signed by a root that is trusted now")
             if identity_of(root) != identity_of(roots[0]) or not issuer_among(root, [root]):

@@ -18,10 +18,10 @@ from controller.eventlog.port import Leadership
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from souverix.internal.v1.facts_pb2 import KnownPeople, KnownPerson
+from souverix.internal.v1.facts_pb2 import KnownUser, KnownUsers
 from souverix.trust.identity import Kind
 from souverix.trust.succession import bounded
-from souverix.v1.trust_pb2 import HeldTrust
+from souverix.v1.trust_pb2 import InstalledTrust
 
 #: The name of the record.
 RECORD = "people"
@@ -39,21 +39,21 @@ class People:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._domain = replica.config.controller.domain
-        self._people: dict[str, KnownPerson] = {}
+        self._people: dict[str, KnownUser] = {}
         #: The certificate that each has called with last. It spares most calls the comparison.
         self._last_seen: dict[str, str] = {}
         self._changed = asyncio.Event()
         #: Set while the list includes the record.
         self.is_complete = False
 
-    def note(self, client: ClientIdentity, held: HeldTrust | None = None) -> None:
+    def note(self, client: ClientIdentity, held: InstalledTrust | None = None) -> None:
         """Notes a caller, and what it has told about its roots and authorities."""
         if client.identity.kind is not Kind.USER or client.domain != self._domain:
             return
         name = client.principal
         if held is None and self._last_seen.get(name) == client.fingerprint:
             return
-        person = KnownPerson(issuer_key=client.issuer_key)
+        person = KnownUser(issuer_key=client.issuer_key)
         person.issue_time.FromDatetime(client.issue_time)
         person.expire_time.FromDatetime(client.not_after)
         if held is not None:
@@ -61,7 +61,7 @@ class People:
         self._keep(name, person)
         self._last_seen[name] = client.fingerprint
 
-    def valid(self) -> Iterator[tuple[str, KnownPerson]]:
+    def valid(self) -> Iterator[tuple[str, KnownUser]]:
         """Yields those whose certificate has not expired, and who are not revoked."""
         now_ms, revocations = wall_clock_ms(), self._replica.revocations
         for name, person in sorted(self._people.items()):
@@ -74,7 +74,7 @@ class People:
         """Reads the record, and writes it after each change, until cancelled."""
         log = self._replica.log
         with contextlib.suppress(DecodeError):
-            for name, person in KnownPeople.FromString(await log.get_record(RECORD)).people.items():
+            for name, person in KnownUsers.FromString(await log.get_record(RECORD)).users.items():
                 seen = self._people.pop(name, None)
                 self._people[name] = person
                 if seen is not None:
@@ -84,7 +84,7 @@ class People:
             while True:
                 await self._changed.wait()
                 self._changed.clear()
-                record = KnownPeople(people=dict(self.valid())).SerializeToString()
+                record = KnownUsers(users=dict(self.valid())).SerializeToString()
                 try:
                     await log.put_record(Leadership(journal.fencing_token), RECORD, record)
                 except LogError:
@@ -93,7 +93,7 @@ class People:
         finally:
             self.is_complete = False
 
-    def _keep(self, name: str, person: KnownPerson) -> None:
+    def _keep(self, name: str, person: KnownUser) -> None:
         known = self._people.get(name)
         if known is not None:
             if known.issue_time.seconds > person.issue_time.seconds:

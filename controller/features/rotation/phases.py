@@ -80,7 +80,7 @@ def started_for_root(
         )
     fact = _begun(trust, rotation_id, now_ms, stolen_ms)
     fact.rotation.replaces_root = fact.rotation.signed = True
-    fact.certificates.append(new_root.authority)
+    fact.certificates.append(new_root.ca_certificate)
     fact.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
     if stolen_ms is None:
         fact.successions.append(new_root.succession)
@@ -121,7 +121,7 @@ def advanced(trust: DomainTrust, step: Step, now_ms: int) -> CertificateAuthorit
     if transition is None:
         steps = " or ".join(_word(each) for at, each in TRANSITIONS if at is phase)
         raise WrongState(f"the rotation of {domain} is {_word(phase)}; it can only {steps}")
-    if step == Step.ROLL_BACK and rotation.HasField("stolen_time"):
+    if step == Step.ROLL_BACK and rotation.HasField("compromise_time"):
         raise WrongState(f"the old key of {domain} was stolen; there is no way back to it")
     if step == Step.SWITCH and not rotation.signed:
         raise WrongState(f"the new authority of {domain} has no certificate yet")
@@ -164,7 +164,7 @@ def _begun(
         )
     )
     if stolen_ms is not None:
-        fact.rotation.stolen_time.FromMilliseconds(stolen_ms)
+        fact.rotation.compromise_time.FromMilliseconds(stolen_ms)
     return fact
 
 
@@ -179,8 +179,8 @@ def _withdraw_stolen(
             fact.withdrawn.add(certificate=to_der(certificate))
     for each in fact.withdrawn:
         if not each.HasField("withdraw_time"):
-            earlier_ms = each.stolen_time.ToMilliseconds() or stolen_ms
-            each.stolen_time.FromMilliseconds(min(earlier_ms, stolen_ms))
+            earlier_ms = each.compromise_time.ToMilliseconds() or stolen_ms
+            each.compromise_time.FromMilliseconds(min(earlier_ms, stolen_ms))
     del fact.withdrawn[:-MAX_WITHDRAWN]
 
 

@@ -34,7 +34,7 @@ from controller.pki.key_store import AUTHORITY, authority_pem
 from controller.replica.journal import Journal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_SET_BACK, TRUST_REPORT
+from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
@@ -83,7 +83,7 @@ class RotationReconciler(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """Adds all work after a change of an authority or of recovery mode, and a child after its report."""
-        if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY, LOG_SET_BACK):
+        if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
             self.begin()
         children = self.state.authority.children_of
         self.queue.add_all(
@@ -96,9 +96,7 @@ class RotationReconciler(Reconciler[str]):
         try:
             outcome = await (self._place_keys() if key == OWN_KEYS else self._rotate(key))
         except KeyUnavailable as error:
-            effect = (
-                "authority.key is not in full effect" if key == OWN_KEYS else "a rotation waits"
-            )
+            effect = "ca.key is not in full effect" if key == OWN_KEYS else "a rotation waits"
             problems[key] = f"{effect}: {error}"
             return KEY_RETRY_S
         problems.pop(key, None)
@@ -127,8 +125,8 @@ class RotationReconciler(Reconciler[str]):
     # The own authority.
 
     async def _place_keys(self) -> Outcome:
-        """Moves all keys to where `authority.key` says. It is done here, so that no rotation changes them meanwhile."""
-        section = self.replica.config.authority
+        """Moves all keys to where `ca.key` says. It is done here, so that no rotation changes them meanwhile."""
+        section = self.replica.config.ca
         if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
             return None
         current, changes = self._issuer.authority(), {}
@@ -149,7 +147,7 @@ class RotationReconciler(Reconciler[str]):
             _log.info("moved the authority's key into a PKCS#11 token", extra={"key": uri.name})
         if file := leftover_file(section):
             raise KeyUnavailable(
-                f"{file} still holds a key: remove authority.directory, restart, and erase the file"
+                f"{file} still holds a key: remove ca.directory, restart, and erase the file"
             )
         return None
 

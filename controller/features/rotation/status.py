@@ -27,7 +27,7 @@ MAX_TEXT = 256
 MAX_COUNT = 10_000_000
 
 #: How the names of those begin on whom a controller reports, besides itself.
-_REPORTED = ("node:", "user:", "listen.people_address")
+_REPORTED = ("node:", "user:", "listen.user_address")
 
 
 def report_key(domain: str) -> Key[TrustReport]:

@@ -29,7 +29,7 @@ from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_WAITING as WAITING
 from souverix.v1.rotation_pb2 import Straggler, Stragglers, StragglerState
-from souverix.v1.trust_pb2 import HeldTrust
+from souverix.v1.trust_pb2 import InstalledTrust
 
 #: Most stragglers that one controller names in its report.
 MAX_LISTED = 32
@@ -52,7 +52,7 @@ class Demand:
     @cached_property
     def is_theft(self) -> bool:
         """Whether the old key was stolen."""
-        return self.trust.rotation.HasField("stolen_time")
+        return self.trust.rotation.HasField("compromise_time")
 
     @cached_property
     def outgoing_keys(self) -> frozenset[bytes]:
@@ -70,7 +70,7 @@ class Demand:
         withdrawn = self.trust.withdrawn
         if issuer_key in withdrawn:
             return withdrawn[issuer_key].first_theft_ms(withdrawn.values())
-        return self.trust.rotation.stolen_time.ToMilliseconds() if self.is_theft else None
+        return self.trust.rotation.compromise_time.ToMilliseconds() if self.is_theft else None
 
     @cached_property
     def authority(self) -> bytes:
@@ -84,7 +84,7 @@ class Demand:
         root = issuer_among(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
         return certificate_id(root) if root and trust.rotation.replaces_root else b""
 
-    def lacks(self, issuer_key: bytes, held: HeldTrust | None) -> str:
+    def lacks(self, issuer_key: bytes, held: InstalledTrust | None) -> str:
         """Returns what a holder lacks; empty if nothing. `held` is None if it has not told what it has."""
         if issuer_key in self.outgoing_keys:
             is_gone = issuer_key in self.trust.withdrawn
@@ -169,10 +169,10 @@ class StragglerSearch:
                 cure = "needs a new certificate" if is_refused else "runs `souverixctl auth renew`"
                 straggler = _straggler(self._domain, name, MANUAL, f"{reason}; {cure}")
                 yield _Found(straggler, person.issuer_key)
-        has_tokens = self._replica.config.listen.people_address
+        has_tokens = self._replica.config.listen.user_address
         if has_tokens and demand.is_preparing and demand.trust.rotation.replaces_root:
             reason = "those who call with a token need the new root in their file `ca`, by hand"
-            yield _Found(_straggler(self._domain, "listen.people_address", MANUAL, reason))
+            yield _Found(_straggler(self._domain, "listen.user_address", MANUAL, reason))
 
     async def _machines(self, demand: Demand) -> AsyncIterator[_Found]:
         if demand.is_preparing and not demand.trust.rotation.replaces_root:

@@ -13,7 +13,7 @@ from controller.fleet.secret_keys import key_names, present_key, published_key, 
 from controller.pki.domain_keys import DomainKeys, new_seed, wrapped
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.aspects import LOG_SET_BACK, SECRET_KEY, STREAM_SEALED
+from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -49,7 +49,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of(STREAM_SEALED, LOG_SET_BACK):
+        if applied.authority_changed or applied.of(STREAM_SEALED, LOG_ROLLED_BACK):
             self.begin()
         for key in applied.of(SECRET_KEY):
             is_below = self.state.authority.is_within(key.domain, self._domain)

@@ -154,7 +154,9 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             domain, artifact.spec, wall_clock_ms(), trust_domain
         )
         artifact_verdict = artifact.verdict if artifact.HasField("verdict") else None
-        return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=artifact_verdict)
+        return artifact_pb2.VerifyArtifactResponse(
+            verdict=verdict, recorded_verdict=artifact_verdict
+        )
 
     async def _grant_to_domain(
         self, request: Any, caller: Caller, domain: str, digests: set[str]
@@ -323,7 +325,7 @@ class DocumentUploads(Part):
                 await self._blobs.put(digest, piece)
             except StoreFull as error:
                 raise ServiceError(
-                    grpc.StatusCode.RESOURCE_EXHAUSTED, "VALUES_FULL", str(error)
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, "BLOB_STORE_FULL", str(error)
                 ) from error
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
         self._on_change(reference.digest)

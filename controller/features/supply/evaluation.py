@@ -72,8 +72,8 @@ class Evaluation:
         self.findings.append(
             artifact_pb2.Finding(
                 evidence=evidence,
-                holds=True,
-                reason="HOLDS",
+                valid=True,
+                reason="VALID",
                 message=f"signed by {signed}{scope}" if signed else "valid",
                 signer=signed,
                 proves=sorted(requirements),  # type: ignore[arg-type]

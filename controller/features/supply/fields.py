@@ -62,9 +62,9 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     check_digest(spec.digest, "spec.digest")
     check_platforms(spec)
     check_text(spec.payload_uri, "spec.payload_uri")
-    check_text(spec.no_way_back, "spec.no_way_back")
-    if spec.no_way_back.isspace():
-        raise InvalidField("spec.no_way_back", "must be a reason, or empty")
+    check_text(spec.irreversible_reason, "spec.irreversible_reason")
+    if spec.irreversible_reason.isspace():
+        raise InvalidField("spec.irreversible_reason", "must be a reason, or empty")
     check_text(spec.purl, "spec.purl", MAX_PURL_BYTES)
     if spec.purl and read_purl(spec.purl) is None:
         raise InvalidField(

@@ -24,7 +24,7 @@ from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
 from controller.rpc.facts.content_use import use_of_payload
-from controller.rpc.kept_data import check_reader
+from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import Part
 from controller.scheduling.token_bucket import TokenBucket
 from controller.sync.kept_payloads import KeptPayloads
@@ -81,12 +81,12 @@ class PayloadMethods(Part):
         self._replica.journal()  # A standby could not audit it.
         owner = owner_of_upload(self._replica, first.domain)
 
-        async def pieces(digest: str, held_bytes: int) -> Pieces:
-            if first.offset != held_bytes:
+        async def pieces(digest: str, stored_bytes: int) -> Pieces:
+            if first.offset != stored_bytes:
                 raise ServiceError(
                     grpc.StatusCode.ABORTED,
                     "UPLOAD_OFFSET",
-                    f"{held_bytes} bytes of {digest} are here: continue there, not at {first.offset}",
+                    f"{stored_bytes} bytes of {digest} are here: continue there, not at {first.offset}",
                 )
             request: payload_pb2.UploadPayloadRequest | None = first
             while request is not None:
@@ -102,7 +102,7 @@ class PayloadMethods(Part):
         await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
         await self._blobs.additions.copied()
         return payload_pb2.UploadPayloadResponse(
-            payload=await self._payloads.stat(first.digest), lacking_replicas=lacking
+            payload=await self._payloads.stat(first.digest), pending_replicas=lacking
         )
 
     async def download_payload(
@@ -111,7 +111,7 @@ class PayloadMethods(Part):
         """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
         with self._doubting_absence(request.digest):
             await self._check_download(request.digest, caller)
-            arguments = (request.digest, request.offset, request.piece_bytes)
+            arguments = (request.digest, request.offset, request.chunk_bytes)
             async with aclosing(self._payloads.read(*arguments)) as pieces:
                 async for piece in pieces:
                     yield _encoded(piece)
@@ -241,7 +241,7 @@ class PayloadMethods(Part):
         """
         check_digest(request.digest, "digest")
         with self._doubting_absence(request.digest):
-            if not (await self._payloads.stat(request.digest)).held_bytes:
+            if not (await self._payloads.stat(request.digest)).stored_bytes:
                 raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
         if not request.force and (
             use := use_of_payload(self._state, self._own_domain, request.digest)
@@ -279,6 +279,6 @@ async def _next(
     except TimeoutError as error:
         raise ServiceError(
             grpc.StatusCode.DEADLINE_EXCEEDED,
-            "UPLOAD_SILENT",
+            "UPLOAD_STALLED",
             f"nothing arrived for {UPLOAD_SILENCE_S:g} s; what is here is kept, so continue the upload",
         ) from error

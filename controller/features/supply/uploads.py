@@ -34,7 +34,7 @@ async def record_owner(owners: Owners, domain: str, digests: Iterable[str]) -> N
     except OSError as error:
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "VALUES_FULL",
+            "BLOB_STORE_FULL",
             f"the owner of the content cannot be recorded ({error.strerror}); make room on the disk of the blobs",
         ) from error
 

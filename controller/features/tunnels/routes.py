@@ -104,7 +104,7 @@ class Routes:
             raise TunnelError(f"{node} is not connected to {self._own.id}")
         if link.connect_interval_s:
             raise TunnelError(f"{node} connects to {self._own.id} only at intervals")
-        if not link.takes_tunnels:
+        if not link.supports_tunnels:
             raise TunnelError(
                 f"the agent of {node} does not accept tunnels", StatusCode.FAILED_PRECONDITION
             )

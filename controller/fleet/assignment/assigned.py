@@ -189,7 +189,7 @@ class AssignedNode:
         return self._render(self._merge({policy: revision}))
 
     @property
-    def obstacle(self) -> str:
+    def blocker(self) -> str:
         """Why this controller cannot compute the node's spec, or an empty string."""
         for policy in self.assignments.staged:
             if (pin := self.pinned(policy)) and self.assignments.revision(policy, pin) is None:
@@ -380,7 +380,7 @@ class AssignedNode:
         standing = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
         if not standing.holds_target:
             standing.changes = bool(self.changes(policy, target))
-            standing.obstacle = self.why_blocked(policy, target)
+            standing.blocker = self.why_blocked(policy, target)
         if own is not None and own.is_aborted:
             standing.stable_changes = bool(self.changes(policy, id_of(history.stable)))
         if history.target is not None and self.is_selected_by(policy, target):

@@ -84,7 +84,7 @@ class DesiredStates:
     def of(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns a node's whole assigned spec with its releases. The result is empty if the spec is unknown."""
         assigned = self._node(domain, node)
-        if assigned.obstacle:
+        if assigned.blocker:
             return action_pb2.ResolvedConfig()
         # A failed step keeps its pin. Its terms prevent the agent from repeating the update for a command.
         steps = open_steps(assigned.record) or _failed_steps(assigned)
@@ -115,7 +115,7 @@ class DesiredStates:
         """
         assigned = self._node(domain, node)
         names = self._components_to_maintain(assigned)
-        if names is None or assigned.obstacle:
+        if names is None or assigned.blocker:
             return MaintainedState(_NOTHING)
         steps = open_steps(assigned.record)
         verdict = self._check_change(assigned, now_ms, has_begun=bool(steps))
@@ -130,7 +130,7 @@ class DesiredStates:
             names = {each.name for each in steps[-1].components}
         apply = self._resolve(assigned, names, steps)
         # A release has both a digest and a refusal only if it has no content for the node's platform.
-        is_unfit = any(e.release.digest and e.release.refusal for e in apply.components.values())
+        is_unfit = any(e.release.digest and e.release.rejection for e in apply.components.values())
         if is_unfit and not platform_of(self._facts, domain, assigned.subject).architecture:
             return MaintainedState(_NOTHING, awaits_report=True)
         # The guard reads the report, so its verdict can change with the next one.
@@ -180,7 +180,7 @@ class DesiredStates:
             )
             release = self._release(domain, f"nodes/{node}", name, version)
             artifact = self._supply_policy.artifact(domain, version, name)
-            is_sent = release is not None and not release.refusal
+            is_sent = release is not None and not release.rejection
             if is_sent and artifact and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
                 coverage, spec, _ = artifact
                 update.artifact = coverage.artifact
@@ -294,7 +294,7 @@ class DesiredStates:
         is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         for name, part in apply.components.items():
             version = part.target_version
-            # The agent repeats the noWayBack check, because its last report may be out of date.
+            # The agent repeats the irreversibleReason check, because its last report may be out of date.
             for marked, reason in supply_policy.index.irreversible_versions(domain, name).items():
                 if version not in ("", marked) and not is_downgrade(version, marked):
                     part.irreversible_versions[marked] = reason
@@ -304,12 +304,12 @@ class DesiredStates:
                     part.release.digest = part.release.content.digest = part.payload_digest
                     part.release.content_required = True
                 elif is_enforced and version:
-                    part.release.refusal = f"{name} {version} has no artifact"
+                    part.release.rejection = f"{name} {version} has no artifact"
             # A command may name another payload if the version has no claim, or if its release has several.
             elif (
                 part.payload_digest in ("", release.spec.digest)
                 or release.spec.platforms
-                or release.refusal
+                or release.rejection
             ):
                 part.release.CopyFrom(release_message(supply_policy, domain, release))
                 part.payload_digest = part.release.content.digest

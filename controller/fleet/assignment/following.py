@@ -120,7 +120,7 @@ class _Follower:
                 self._advance(step, self._observe_succeeded(step))
             else:
                 self._advance(step, self._observe_open(step))
-        if record.pending_components and not self._node.obstacle:
+        if record.pending_components and not self._node.blocker:
             self._clear_applied_components()
         deadline_ms = min((ms for ms in self._deadlines_ms if ms > self._now_ms), default=None)
         return Followed(record, self._is_changed, deadline_ms)
@@ -255,7 +255,7 @@ class _Follower:
         """
         node = self._node
         expected = node.expected(node.rendered, _names(step))
-        if specs_of(expected) == specs_of(step.components) or node.obstacle:
+        if specs_of(expected) == specs_of(step.components) or node.blocker:
             return True
         if step.state == State.STUCK.value or not (expected and self._has_effect(step)):
             return False

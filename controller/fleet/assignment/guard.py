@@ -40,7 +40,7 @@ def render(
         if spec is None or spec.updater in REMOVALS:
             continue
         if spec.target_version:
-            reason = why_no_way_back(spec.target_version, state, supply_policy, domain)
+            reason = why_irreversible_reason(spec.target_version, state, supply_policy, domain)
         else:
             reason = why_left_over(effective, state)
         if reason:
@@ -53,10 +53,10 @@ def render(
     return Rendered(components, guarded)
 
 
-def why_no_way_back(
+def why_irreversible_reason(
     version: str, state: node_pb2.ComponentState, supply_policy: AdmissionPolicy, domain: str
 ) -> str:
-    """Returns why installing `version` would cross a release with `noWayBack`, or an empty string."""
+    """Returns why installing `version` would cross a release with `irreversibleReason`, or an empty string."""
     if state.version in ("", version):
         return ""
     irreversible = supply_policy.index.irreversible_versions(domain, state.name)

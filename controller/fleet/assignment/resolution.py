@@ -52,12 +52,12 @@ def resolved_release(
     own = (
         f"is {name_of(platform)}" if platform.architecture else "has not reported its architecture"
     )
-    return release._replace(refusal=f"{release.artifact} is for {offered}, and this node {own}")
+    return release._replace(rejection=f"{release.artifact} is for {offered}, and this node {own}")
 
 
 def _refused(reason: str) -> NodeRelease:
     spec, verdict = artifact_pb2.ArtifactSpec(), artifact_pb2.ArtifactVerdict()
-    return NodeRelease("", spec, verdict, is_verified=False, content=None, refusal=reason)
+    return NodeRelease("", spec, verdict, is_verified=False, content=None, rejection=reason)
 
 
 def _declaring_domain(

@@ -107,7 +107,7 @@ def start_job_step(
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 
     last = step_of(node.record, job)
-    if in_progress(node.record) or node.obstacle or (last is not None and is_done(last)):
+    if in_progress(node.record) or node.blocker or (last is not None and is_done(last)):
         return Started.NOTHING
     if last is None and (sent := _step_in_former_domain(node, job)) and is_done(sent):
         node.record.steps.append(sent)

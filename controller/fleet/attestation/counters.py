@@ -10,7 +10,7 @@ from typing import Final
 
 from controller.fleet.facts import timestamp
 from souverix.v1 import attestation_pb2
-from souverix.v1.attestation_pb2 import CounterStepBack, TpmAttestation, TpmCounters
+from souverix.v1.attestation_pb2 import CounterRegression, TpmAttestation, TpmCounters
 
 #: Name of the counters among the findings.
 COUNTERS: Final = "tpm.counters"
@@ -41,23 +41,23 @@ class LastCounters:
 
 def open_step_back(
     counters: TpmCounters, last: Counters, recorded: TpmAttestation, accepted_ms: int, now_ms: int
-) -> CounterStepBack | None:
+) -> CounterRegression | None:
     """Returns the step back in this quote, or an earlier one unless it is that of `accepted_ms`.
 
     It stays, because the counters of a copy catch up. `last` and `recorded` must be of the same key, or empty.
     """
     before = max(last, _ordered(recorded.counters))
-    recorded_ms = recorded.step_back.time.ToMilliseconds()
+    recorded_ms = recorded.counter_regression.time.ToMilliseconds()
     if _ordered(counters) < before:
-        return CounterStepBack(
+        return CounterRegression(
             time=timestamp(max(now_ms, recorded_ms + 1, accepted_ms + 1)),
             before=TpmCounters(reset_count=before[0], restart_count=before[1], clock_ms=before[2]),
             after=counters,
         )
-    return recorded.step_back if recorded_ms > accepted_ms else None
+    return recorded.counter_regression if recorded_ms > accepted_ms else None
 
 
-def step_back_finding(step: CounterStepBack) -> attestation_pb2.RegisterFinding:
+def step_back_finding(step: CounterRegression) -> attestation_pb2.RegisterFinding:
     """Describes a step back."""
     before, after = (
         f"boot {each.reset_count}.{each.restart_count} at {each.clock_ms} ms"
@@ -65,7 +65,7 @@ def step_back_finding(step: CounterStepBack) -> attestation_pb2.RegisterFinding:
     )
     return attestation_pb2.RegisterFinding(
         register=COUNTERS,
-        reason=attestation_pb2.FINDING_REASON_NOT_AS_PINNED,
+        reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH,
         message=f"the TPM was cloned, or restored from a snapshot: it went back from {before} to {after}",
     )
 

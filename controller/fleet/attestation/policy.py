@@ -241,7 +241,7 @@ def _findings(
         if name not in measurements.registers:
             add(name, _R.FINDING_REASON_MISSING, pinned)
         elif not is_expected(baseline, name, measurements):
-            add(name, _R.FINDING_REASON_NOT_AS_PINNED, pinned)
+            add(name, _R.FINDING_REASON_BASELINE_MISMATCH, pinned)
             if name == FILES:
                 mismatches = unexpected_files(baseline, measurements.parts_of(FILES)) or ()
                 findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in mismatches)

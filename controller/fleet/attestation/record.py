@@ -35,7 +35,7 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
     ATTESTATION_BASELINE,
-    ATTESTATION_DEMAND,
+    ATTESTATION_TRIGGER,
 )
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2
 
@@ -99,7 +99,7 @@ def next_record(
     if verdict.statement is not None:
         _fill_statement(entry, verdict.statement, now_ms)
         if demand_ms is not None:
-            entry.demand_time.FromMilliseconds(demand_ms)
+            entry.trigger_time.FromMilliseconds(demand_ms)
     if verdict.evidence in _CONCLUSIVE:
         _fill_findings(entry, verdict)
     if verdict.evidence is Evidence.HOLDS:
@@ -163,7 +163,7 @@ def quarantine(
 
 
 def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
-    """Describes the findings in a few words, such as "agent.program NOT_AS_PINNED"."""
+    """Describes the findings in a few words, such as "agent.program BASELINE_MISMATCH"."""
     reason_of = attestation_pb2.FindingReason.Name
     parts = [
         each.message or f"{each.register} {reason_of(each.reason).removeprefix('FINDING_REASON_')}"
@@ -190,7 +190,7 @@ def _needs_renewal(
 _REASONS: Final = {
     Evidence.HOLDS: "AS_EXPECTED",
     Evidence.CONTRADICTS: "MEASUREMENTS_DIFFER",
-    Evidence.NOT_EVALUATED: "NOTHING_EXPECTED",
+    Evidence.NOT_EVALUATED: "EMPTY_POLICY",
     Evidence.SILENT: "NO_ANSWER",
     Evidence.AGED: "TOO_OLD",
 }
@@ -218,7 +218,7 @@ def _without_clock(entry: attestation_pb2.NodeAttestation) -> tuple[object, ...]
         return ()
     tpm = entry.tpm
     starts = tpm.counters.reset_count, tpm.counters.restart_count
-    return starts, tpm.boot, tpm.kernel_artifact, tpm.step_back
+    return starts, tpm.boot, tpm.kernel_artifact, tpm.counter_regression
 
 
 def _fill_statement(
@@ -319,7 +319,7 @@ def decide(
         return None
     demand_ms = submission.demand_ms
     if recorded is not None and demand_ms is not None:
-        demand_ms = demand_ms if demand_ms > recorded.demand_time.ToMilliseconds() else None
+        demand_ms = demand_ms if demand_ms > recorded.trigger_time.ToMilliseconds() else None
     entry = next_record(recorded, verdict, expected, now_ms, verifier, demand_ms)
     if entry is None and verdict.new_baseline is None:
         return None
@@ -351,7 +351,9 @@ def _appraise(
         step = open_step_back(
             quoted.counters, submission.last_counters, recorded.tpm, before.step_back_ms, now_ms
         )
-        tpm = attestation_pb2.TpmAttestation(kernel_artifact=boot.kernel_artifact, step_back=step)
+        tpm = attestation_pb2.TpmAttestation(
+            kernel_artifact=boot.kernel_artifact, counter_regression=step
+        )
         tpm.MergeFrom(quoted)
         measurements = replace(measurements, tpm=tpm)
         # Without a policy, nothing could end the failure.
@@ -392,7 +394,7 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
         {each.name: each.digest for each in attestation_baseline.files},
         tuple(attestation_baseline.updates),
         tuple(attestation_baseline.previous),
-        attestation_baseline.step_back_time.ToMilliseconds(),
+        attestation_baseline.counter_regression_time.ToMilliseconds(),
         attestation_baseline.boot_digest,
         dict(attestation_baseline.configurations),
     )
@@ -400,12 +402,12 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
 
 def open_demand_ms(facts: Facts, domain: str, subject: str) -> int | None:
     """Returns when an operator requested an attestation that has not arrived yet, or None."""
-    demand: attestation_pb2.AttestationDemand | None = ATTESTATION_DEMAND.read(
+    demand: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
         facts, domain, subject
     )
     if demand is None:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
     requested_ms = demand.time.ToMilliseconds()
-    answered_ms = recorded.demand_time.ToMilliseconds() if recorded is not None else 0
+    answered_ms = recorded.trigger_time.ToMilliseconds() if recorded is not None else 0
     return requested_ms if requested_ms > answered_ms else None

@@ -40,7 +40,7 @@ _ONLY: Final = {
     "LifecycleState": "phase state exit_condition expire_time completed_steps requires_attestation wipe_not_confirmed",
     "NodeAttestation": "state",
     "AgentKey": "key_id certificate",
-    "ReturnIncident": "kind resolve_time",
+    "ReconnectIncident": "kind resolve_time",
     "CommandFact": "action nodes expire_time override_constraints",
     "DomainMove": "parent successor phase open_writers",
     "RolloutMarks": "approval stops resumes retries emergency",

@@ -83,9 +83,9 @@ def write_audit(
     for at, before in replaced.items():
         if name_of(*at) == name:
             add_changes(record, _changes(proposal, *at, before))
-    if not (record.way or record.via):
+    if not (record.origin or record.via):
         is_own = record.principal == f"controller:{proposal.identity.controller}"
-        record.way = audit_pb2.AUDIT_WAY_CONTROLLER if is_own else audit_pb2.AUDIT_WAY_API
+        record.origin = audit_pb2.AUDIT_ORIGIN_CONTROLLER if is_own else audit_pb2.AUDIT_ORIGIN_API
     _write(proposal, record, domain)
 
 
@@ -125,7 +125,7 @@ def _write_parts(
                 changes = _changes(proposal, *at, before)
                 room -= add_changes(entry, changes, name, min(room, MAX_RESOURCE_CHARS))
                 continue
-            entry.changes_cut = True
+            entry.changes_truncated = True
             if name.startswith("nodes/"):  # So that it is found. The size of a batch bounds these.
                 entry.changes.add(resource=name, new_value=CUT)
         _write(proposal, entry, domain)
@@ -168,7 +168,7 @@ def add_changes(
         size += chars
         record.changes.add(field=path, old_value=old, new_value=new, resource=resource)
     for field in cut_fields:
-        record.changes_cut = True
+        record.changes_truncated = True
         record.changes.add(field=field, old_value=CUT, new_value=CUT, resource=resource)
     return size
 

@@ -39,8 +39,8 @@ class Level(NamedTuple):
     name: str
     constraints: node_pb2.Constraints
     freezes: Sequence[domain_pb2.ChangeFreeze] = ()
-    #: Why no change is allowed at any time, as a message. Empty if there is no such obstacle.
-    obstacle: str = ""
+    #: Why no change is allowed at any time, as a message. Empty if there is no such blocker.
+    blocker: str = ""
 
 
 class Span(NamedTuple):
@@ -188,8 +188,8 @@ def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:
 
     The text says why a change must wait until then.
     """
-    if level.obstacle:
-        yield Span(_NEVER_MS, _NEVER_MS), level.obstacle
+    if level.blocker:
+        yield Span(_NEVER_MS, _NEVER_MS), level.blocker
     text = level.constraints.maintenance_window
     if text:
         windows = read_windows(text)
@@ -203,7 +203,7 @@ def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:
             span = Span(int(begin.timestamp()) * 1000, int(end.timestamp()) * 1000)
             yield span, f"{level.name} allows changes only at {text}"
     for freeze in level.freezes:
-        begin_ms, end_ms = freeze.begin_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
+        begin_ms, end_ms = freeze.start_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
         if at_ms < begin_ms:
             yield Span(at_ms, begin_ms), ""
         elif at_ms < end_ms:

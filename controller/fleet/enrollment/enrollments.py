@@ -33,7 +33,7 @@ ENROLLMENT_TTL_MS = 14 * 86_400_000
 #: Most enrollments of one domain that wait at once. Each has used a token, so an operator has asked for all of them.
 MAX_PENDING = 1_000
 
-#: Most TPMs that wait without a token and without a trusted maker. Anybody can make such requests up, and the log keeps
+#: Most TPMs that wait without a token and without a trusted manufacturer. Anybody can make such requests up, and the log keeps
 #: each. Nobody compares more endorsement keys by hand; they belong on a list.
 MAX_PENDING_UNPROVED = 50
 
@@ -73,9 +73,9 @@ def queue_of(record: Record) -> Queue:
         return Queue(f"TPMs for node {record.tpm.node}", MAX_PENDING_OF_NODE)
     if record.token or not record.HasField("tpm"):
         return _WITH_TOKENS
-    if record.tpm.maker:
-        return Queue("TPMs of trusted makers", MAX_PENDING)
-    return Queue("TPMs of unknown makers", MAX_PENDING_UNPROVED)
+    if record.tpm.manufacturer:
+        return Queue("TPMs of trusted manufacturers", MAX_PENDING)
+    return Queue("TPMs of unknown manufacturers", MAX_PENDING_UNPROVED)
 
 
 def subject_of_tpm(endorsement_key: str) -> str:
@@ -204,7 +204,7 @@ def _check_files_allowed(facts: Facts, token: tokens.Record, newcomer: Newcomer)
         return
     if demanding := demanding_domain(facts, domain):
         raise EnrollmentRefused(
-            "HARDWARE_KEYS_DEMANDED",
+            "HARDWARE_KEYS_REQUIRED",
             f"domain {demanding} demands hardware keys, and the key of {newcomer.node} is in a file; enroll it by its "
             "TPM (souverix-node join --tpm)",
             subject=subject,
@@ -223,9 +223,9 @@ def _admit_repeated(
             f"{earlier.decide_principal} rejected this machine: {earlier.reason}",
             subject=subject,
         )
-    if stage is Stage.LAPSED:
+    if stage is Stage.EXPIRED:
         raise EnrollmentRefused(
-            "ENROLLMENT_LAPSED",
+            "ENROLLMENT_EXPIRED",
             "nobody approved this machine in time; ask for a new token",
             subject=subject,
         )
@@ -249,7 +249,7 @@ def _check_name_is_free(
     node = f"nodes/{newcomer.node}"
     is_in_progress = earlier is not None and stage_at(earlier, now_ms) not in (
         Stage.REJECTED,
-        Stage.LAPSED,
+        Stage.EXPIRED,
     )
     if is_in_progress or domains_of(facts, node):
         raise name_taken(newcomer.node)

@@ -24,10 +24,10 @@ class RequestRefused(EnrollmentRefused):
 class AuthorityNotHeld(WrongState):
     """This controller does not have the domain's certificate authority. Ask the one that does, or configure it."""
 
-    reason = "AUTHORITY_NOT_HELD"
+    reason = "CA_UNAVAILABLE"
 
 
 class QueueFull(WrongState):
     """Too many enrollments or tokens are waiting. Decide about these first."""
 
-    reason = "ENROLLMENTS_FULL"
+    reason = "TOO_MANY_ENROLLMENTS"

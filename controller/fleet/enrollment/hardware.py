@@ -1,6 +1,6 @@
-"""Reads what domains say about TPMs: lists of endorsement keys, trusted makers, and the demand for hardware keys.
+"""Reads what domains say about TPMs: lists of endorsement keys, trusted manufacturers, and the demand for hardware keys.
 
-An entry of a list is a fact of the domain in which its node is placed. Makers and the demand also hold in all domains
+An entry of a list is a fact of the domain in which its node is placed. Manufacturers and the demand also hold in all domains
 below theirs (docs/decisions/0172).
 """
 
@@ -22,25 +22,25 @@ from federation.events.aspects import (
     ENDORSEMENT_KEY,
     EXISTENCE,
     TPM_BINDING,
-    TPM_MAKER,
+    TPM_MANUFACTURER,
 )
 from federation.events.identifiers import Key
 from federation.state.state import State
 from souverix.internal.v1.event_pb2 import Event
-from souverix.tpm.endorsement import MakerAuthorities
+from souverix.tpm.endorsement import ManufacturerAuthorities
 from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 from souverix.v1.node_pb2 import NodeSpec
 
-#: The collections of entries and of makers.
+#: The collections of entries and of manufacturers.
 ENTRIES: Final = "endorsement-keys"
-MAKERS: Final = "tpm-makers"
+MANUFACTURERS: Final = "tpm-manufacturers"
 
 #: Digits of a fingerprint that are the id of its entry. An id cannot have all 64, so readers compare the rest.
 ID_DIGITS: Final = 20
 
-#: Makers whose parsed certificates are kept. The world has about ten, which several domains may declare.
-CACHED_MAKERS: Final = 256
+#: Manufacturers whose parsed certificates are kept. The world has about ten, which several domains may declare.
+CACHED_MANUFACTURERS: Final = 256
 
 
 class Listed(NamedTuple):
@@ -51,8 +51,8 @@ class Listed(NamedTuple):
     node_spec: NodeSpec
 
 
-class Maker(NamedTuple):
-    """The maker that vouches for a TPM."""
+class Manufacturer(NamedTuple):
+    """The manufacturer that vouches for a TPM."""
 
     id: str
     #: SHA-256 of the certificate of its root, hexadecimal.
@@ -93,25 +93,25 @@ def listed(facts: Facts, own_domain: str, fingerprint: str) -> Listed | None:
     return found[0] if len(found) == 1 else None
 
 
-def maker_of(
+def manufacturer_of(
     facts: Facts, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
-) -> Maker | None:
-    """Returns the maker that has certified an endorsement key, if `domain` trusts it. `certificate` is in DER."""
+) -> Manufacturer | None:
+    """Returns the manufacturer that has certified an endorsement key, if `domain` trusts it. `certificate` is in DER."""
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    for maker_id, authorities in _makers(facts, domain):
+    for manufacturer_id, authorities in _manufacturers(facts, domain):
         if root := authorities.root_of(certificate, key, now):
-            return Maker(maker_id, root)
+            return Manufacturer(manufacturer_id, root)
     return None
 
 
 def trusts_root(facts: Facts, domain: str, root: str) -> bool:
-    """Tells whether a domain trusts the root of a maker, given as in `Maker`."""
-    return bool(root) and any(root in each.roots for _, each in _makers(facts, domain))
+    """Tells whether a domain trusts the root of a manufacturer, given as in `Manufacturer`."""
+    return bool(root) and any(root in each.roots for _, each in _manufacturers(facts, domain))
 
 
 def admits_tpms(facts: Facts, own_domain: str) -> bool:
-    """Tells whether the controller of `own_domain` has a maker or an entry, so that TPMs may ask without a token."""
-    return any(_makers(facts, own_domain)) or any(
+    """Tells whether the controller of `own_domain` has a manufacturer or an entry, so that TPMs may ask without a token."""
+    return any(_manufacturers(facts, own_domain)) or any(
         exists(facts, domain, subject)
         for domain in authority_in(facts).subtree_of(own_domain)
         if enrolling_domain(facts, domain) == own_domain and is_known(facts, domain)
@@ -120,7 +120,7 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
 
 
 def expects_tpms(facts: Facts, domain: str) -> bool:
-    """Tells whether a domain or one above it demands hardware keys, or has ever had an entry or a maker."""
+    """Tells whether a domain or one above it demands hardware keys, or has ever had an entry or a manufacturer."""
     return bool(demanding_domain(facts, domain)) or any(
         facts.winner(Key(each, subject, EXISTENCE))
         for each in path_to(facts, domain)
@@ -169,38 +169,41 @@ def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> st
 def evidence_now(
     facts: Facts, domain: str, node: str, binding: tpm_pb2.TpmBinding
 ) -> tpm_pb2.TpmEvidence:
-    """Returns why the bound TPM of a node is believed to be real, by the lists and the makers as they are now."""
+    """Returns why the bound TPM of a node is believed to be real, by the lists and the manufacturers as they are now."""
     if listing_domain(facts, domain, node, binding.endorsement_key):
         return tpm_pb2.TPM_EVIDENCE_LISTED
-    if trusts_root(facts, domain, binding.maker_root):
-        return tpm_pb2.TPM_EVIDENCE_MAKER
+    if trusts_root(facts, domain, binding.manufacturer_root):
+        return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
     if binding.approve_principal:
         return tpm_pb2.TPM_EVIDENCE_APPROVED
     return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
 
-def authorities_at(facts: Facts, domain: str, subject: str) -> MakerAuthorities | None:
-    """Returns the certificates of a maker. None: it does not exist, or they cannot be used."""
-    write = facts.winner(Key(domain, subject, TPM_MAKER))
+def authorities_at(facts: Facts, domain: str, subject: str) -> ManufacturerAuthorities | None:
+    """Returns the certificates of a manufacturer. None: it does not exist, or they cannot be used."""
+    write = facts.winner(Key(domain, subject, TPM_MANUFACTURER))
     return _authorities_in(write.raw) if write and exists(facts, domain, subject) else None
 
 
-@functools.lru_cache(maxsize=CACHED_MAKERS)
-def _authorities_in(raw: bytes) -> MakerAuthorities | None:
+@functools.lru_cache(maxsize=CACHED_MANUFACTURERS)
+def _authorities_in(raw: bytes) -> ManufacturerAuthorities | None:
     try:
-        return MakerAuthorities(Event.FromString(raw).tpm_maker.certificates)
+        return ManufacturerAuthorities(Event.FromString(raw).tpm_manufacturer.certificates)
     except ValueError:
         return None  # Another controller has written it, with other checks.
 
 
 def _signs_of_tpms(state: State, domain: str) -> list[str]:
-    """Returns the subjects of a domain's makers, and of one entry that stands for its list."""
-    return [*state.subjects_of(domain, MAKERS), *islice(state.subjects_of(domain, ENTRIES), 1)]
+    """Returns the subjects of a domain's manufacturers, and of one entry that stands for its list."""
+    return [
+        *state.subjects_of(domain, MANUFACTURERS),
+        *islice(state.subjects_of(domain, ENTRIES), 1),
+    ]
 
 
-def _makers(facts: Facts, domain: str) -> Iterator[tuple[str, MakerAuthorities]]:
+def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerAuthorities]]:
     for each in path_to(facts, domain):
-        for subject in sorted(state_of(facts).subjects_of(each, MAKERS)):
+        for subject in sorted(state_of(facts).subjects_of(each, MANUFACTURERS)):
             if authorities := authorities_at(facts, each, subject):
                 yield subject.partition("/")[2], authorities
 

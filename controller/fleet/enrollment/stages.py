@@ -20,7 +20,7 @@ class Stage(enum.IntEnum):
     APPROVED = enrollment_pb2.ENROLLMENT_STAGE_APPROVED
     REJECTED = enrollment_pb2.ENROLLMENT_STAGE_REJECTED
     ISSUED = enrollment_pb2.ENROLLMENT_STAGE_ISSUED
-    LAPSED = enrollment_pb2.ENROLLMENT_STAGE_LAPSED
+    EXPIRED = enrollment_pb2.ENROLLMENT_STAGE_EXPIRED
 
 
 class Step(enum.Enum):
@@ -37,7 +37,7 @@ TRANSITIONS: Final[Transitions[Stage, Step]] = {
         Stage.APPROVED, "an operator knows the machine; without need of approval it begins here"
     ),
     (Stage.PENDING, Step.REJECT): Transition(Stage.REJECTED, "an operator does not know it"),
-    (Stage.PENDING, Step.TIME_OVER): Transition(Stage.LAPSED, "nobody decided in time"),
+    (Stage.PENDING, Step.TIME_OVER): Transition(Stage.EXPIRED, "nobody decided in time"),
     (Stage.APPROVED, Step.FETCH): Transition(
         Stage.ISSUED, "it asks again with the same key, and is given its certificate"
     ),
@@ -45,7 +45,7 @@ TRANSITIONS: Final[Transitions[Stage, Step]] = {
         Stage.REJECTED, "an operator thought better of it before the certificate was there"
     ),
     (Stage.APPROVED, Step.TIME_OVER): Transition(
-        Stage.LAPSED, "it did not come back for its certificate"
+        Stage.EXPIRED, "it did not come back for its certificate"
     ),
     (Stage.ISSUED, Step.FETCH): Transition(
         Stage.ISSUED, "the answer was lost: the same key is given the same certificate again"

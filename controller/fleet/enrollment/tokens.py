@@ -130,7 +130,7 @@ def required_record(
     """
     if presented.domain != own_domain:
         raise EnrollmentRefused(
-            "JOIN_TOKEN_FOREIGN",
+            "JOIN_TOKEN_WRONG_DOMAIN",
             f"the token is of domain {presented.domain}, and this is the controller of {own_domain}; ask that domain's",
             domain=own_domain,
         )
@@ -144,7 +144,7 @@ def required_record(
     if record.spec.kind not in kinds:
         kind = enum_field_name(record.spec, "kind").lower()
         raise EnrollmentRefused(
-            "JOIN_TOKEN_OTHER_KIND",
+            "JOIN_TOKEN_WRONG_KIND",
             f"the token is for a {kind}; it was not used",
             domain=own_domain,
         )

@@ -25,7 +25,7 @@ from controller.fleet.enrollment.enrollments import (
     subject_of_tpm,
 )
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.hardware import Maker, admits_tpms, listed, trusts_root
+from controller.fleet.enrollment.hardware import Manufacturer, admits_tpms, listed, trusts_root
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.enrollment.trust_chain import quote_by
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
@@ -61,8 +61,8 @@ _COPIED = "it has a copy of the node's disk: the node itself was heard afterward
 class Applicant(NamedTuple):
     """A TPM whose proof is verified. The keys have the forms of `TpmBinding`."""
 
-    #: By the fingerprint of each endorsement key, its trusted maker, if it has one.
-    makers: Mapping[str, Maker | None]
+    #: By the fingerprint of each endorsement key, its trusted manufacturer, if it has one.
+    manufacturers: Mapping[str, Manufacturer | None]
     attestation_key: bytes
     tls_key: bytes
     secrets_key: bytes
@@ -110,11 +110,13 @@ class TpmAdmission:
     def __init__(self, facts: Facts, site: Site, applicant: Applicant, now_ms: int) -> None:
         self._facts, self._site, self._applicant, self._now_ms = facts, site, applicant, now_ms
         self._listings = {
-            key: each for key in applicant.makers if (each := listed(facts, site.domain, key))
+            key: each
+            for key in applicant.manufacturers
+            if (each := listed(facts, site.domain, key))
         }
         self._records = {
             key: record
-            for key in applicant.makers
+            for key in applicant.manufacturers
             if (record := ENROLLMENT.read(facts, site.domain, subject_of_tpm(key))) is not None
             and record.tpm.endorsement_key == key
         }
@@ -135,11 +137,13 @@ class TpmAdmission:
             self._domain = next((each.domain for each in self._listings.values()), site.domain)
         self._recorded = TPM_BINDING.read(facts, self._domain, self._subject)
         self._bound = in_force(self._recorded)
-        self._key = max(applicant.makers, key=self._standing)
-        maker = applicant.makers[self._key]
+        self._key = max(applicant.manufacturers, key=self._standing)
+        manufacturer = applicant.manufacturers[self._key]
         # It was found for the domain of an entry, which may not be the node's.
-        self._maker = (
-            maker if maker and trusts_root(facts, self._domain, maker.root) else Maker("", "")
+        self._manufacturer = (
+            manufacturer
+            if manufacturer and trusts_root(facts, self._domain, manufacturer.root)
+            else Manufacturer("", "")
         )
         self._earlier = self._records.get(self._key)
         self._case = self._find_case()
@@ -196,12 +200,14 @@ class TpmAdmission:
             said.setdefault(self._token.spec.node, "its token is for")
         if len(said) > 1:
             raise EnrollmentRefused(
-                "TPM_OF_ANOTHER_NODE",
+                "TPM_NODE_MISMATCH",
                 f"a TPM belongs to one node, but {', and '.join(f'{by} {node}' for node, by in said.items())}; "
                 "correct the list, or give the TPM up by replace-hardware or by retiring its node",
             )
         asked = [each.tpm.node for each in records if self._is_open(each) and not self._token]
-        node = next(iter((*said, *asked)), applicant.node or f"node-{min(applicant.makers)[:12]}")
+        node = next(
+            iter((*said, *asked)), applicant.node or f"node-{min(applicant.manufacturers)[:12]}"
+        )
         check_not_reserved(node)
         return node
 
@@ -213,20 +219,20 @@ class TpmAdmission:
         if home is None or binding is None or not exists(facts, home.domain, subject):
             return False
         lifecycle = LIFECYCLE.read(facts, home.domain, subject)
-        return binding.endorsement_key in self._applicant.makers and not (
+        return binding.endorsement_key in self._applicant.manufacturers and not (
             lifecycle is not None and lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
         )
 
     def _standing(self, key: str) -> tuple[bool, ...]:
         """Ranks the endorsement keys. Only the best is bound: a real TPM could bring a made-up one along."""
         is_bound = self._bound is not None and self._bound.endorsement_key == key
-        has_maker = bool(self._applicant.makers[key])
-        return key in self._listings, is_bound, key in self._records, has_maker
+        has_manufacturer = bool(self._applicant.manufacturers[key])
+        return key in self._listings, is_bound, key in self._records, has_manufacturer
 
     def _find_case(self) -> tpm_pb2.TpmCase:
         facts, has_disk = self._facts, self._applicant.has_disk
         pin = AGENT_KEY.read(facts, self._domain, self._subject)
-        if self._bound is not None and self._bound.endorsement_key in self._applicant.makers:
+        if self._bound is not None and self._bound.endorsement_key in self._applicant.manufacturers:
             if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
             if pin is None or not pin.public_key:
@@ -305,7 +311,7 @@ class TpmAdmission:
             times.append(self._bound.admit_time)
         else:
             times += [self._recorded.time] if self._recorded else []
-            times += [chain.line_time] if chain else []
+            times += [chain.lineage_start_time] if chain else []
             times += [by_token.request_time] if by_token and by_token.certificate else []
         since_ms = max((each.ToMilliseconds() for each in times), default=0)
         since_ms = self._now_ms if self._is_named else since_ms
@@ -360,7 +366,7 @@ class TpmAdmission:
         if bound is not None and case in SAME_TPM:
             # New keys have new counters, so a copy could end the finding and lock the node out.
             quote = quote_by(bound, ATTESTATION.read(self._facts, self._domain, self._subject))
-            if quote is not None and quote.HasField("step_back"):
+            if quote is not None and quote.HasField("counter_regression"):
                 return "its counters have stepped back, so a copy of this TPM could ask the same"
             was_listed = bound.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
@@ -378,7 +384,7 @@ class TpmAdmission:
         if self._token is None and not admits_tpms(facts, site.domain):
             raise EnrollmentRefused(
                 "TPM_UNKNOWN",
-                f"domain {site.domain} has no list of endorsement keys and trusts no maker; list the endorsement "
+                f"domain {site.domain} has no list of endorsement keys and trusts no manufacturer; list the endorsement "
                 f"key {self._key}, or give the machine a token",
                 domain=site.domain,
             )
@@ -396,12 +402,12 @@ class TpmAdmission:
     def _unmet_demand(self) -> str:
         if self._evidence("") or not demanding_domain(self._facts, self._domain):
             return ""
-        return f"{self._domain} demands hardware keys, and neither a list nor a trusted maker knows this TPM"
+        return f"{self._domain} demands hardware keys, and neither a list nor a trusted manufacturer knows this TPM"
 
     def _doubt_about_list(self) -> str:
         """Returns why the entry of a list is not enough."""
         former = self._recorded.former_endorsement_keys if self._recorded is not None else ()
-        if any(key in former for key in self._applicant.makers):
+        if any(key in former for key in self._applicant.manufacturers):
             return "a list names it, but the node has given this TPM up before"
         if self._bound is not None:
             present = listed(self._facts, self._site.domain, self._bound.endorsement_key)
@@ -451,7 +457,7 @@ class TpmAdmission:
             tpm=tpm_pb2.TpmRequest(
                 node=self._node,
                 endorsement_key=self._key,
-                maker=self._maker.id,
+                manufacturer=self._manufacturer.id,
                 case=self._case,
                 wait_reason=wait_reason,
                 run=applicant.run,
@@ -468,8 +474,8 @@ class TpmAdmission:
     def _evidence(self, approver: str) -> tpm_pb2.TpmEvidence:
         if self._key in self._listings:
             return tpm_pb2.TPM_EVIDENCE_LISTED
-        if self._maker.id:
-            return tpm_pb2.TPM_EVIDENCE_MAKER
+        if self._manufacturer.id:
+            return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
         if self._approver(approver):
             return tpm_pb2.TPM_EVIDENCE_APPROVED
         return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
@@ -479,10 +485,10 @@ class TpmAdmission:
         is_kept = self._case in SAME_TPM and not (self._is_named or self._open)
         return tpm_pb2.TpmBinding(
             endorsement_key=self._key,
-            other_endorsement_keys=[key for key in applicant.makers if key != self._key],
+            other_endorsement_keys=[key for key in applicant.manufacturers if key != self._key],
             evidence=self._evidence(approver),
-            maker=self._maker.id,
-            maker_root=self._maker.root,
+            manufacturer=self._manufacturer.id,
+            manufacturer_root=self._manufacturer.root,
             approve_principal=self._approver(approver),
             attestation_key=applicant.attestation_key,
             tls_key=applicant.tls_key,
@@ -490,7 +496,7 @@ class TpmAdmission:
             time=now,
             admit_time=self._bound.admit_time if self._bound and is_kept else now,
             former_endorsement_keys=[
-                key for key in former_keys(self._recorded) if key not in applicant.makers
+                key for key in former_keys(self._recorded) if key not in applicant.manufacturers
             ],
             case=self._case,
         )

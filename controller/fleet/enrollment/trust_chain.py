@@ -1,4 +1,4 @@
-"""The trust chain of a node: each step from the maker of its TPM to its software, and what the step rests on."""
+"""The trust chain of a node: each step from the manufacturer of its TPM to its software, and what the step rests on."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
     is_real = node.trust.key_storage == KEY_STORAGE_HARDWARE
     origin = "; ".join(_origin(node, facts))
     origin_basis = TRUST_BASIS_DECLARED if is_real else TRUST_BASIS_NONE
-    if quote and quote.HasField("step_back"):
+    if quote and quote.HasField("counter_regression"):
         origin_basis = TRUST_BASIS_FAILED
         origin += "; but its counters have stepped back, as those of a copy do"
     elif not is_real:
@@ -123,10 +123,10 @@ def _origin(node: node_pb2.Node, facts: Facts) -> Iterator[str]:
         yield f"on the list of {domain}"
     else:
         yield "on no list for this node"
-    if hardware.trusts_root(facts, node.domain, binding.maker_root):
-        yield f"certified by the maker {binding.maker}"
-    elif binding.maker:
-        yield f"the root of its maker {binding.maker} is no longer trusted"
+    if hardware.trusts_root(facts, node.domain, binding.manufacturer_root):
+        yield f"certified by the manufacturer {binding.manufacturer}"
+    elif binding.manufacturer:
+        yield f"the root of its manufacturer {binding.manufacturer} is no longer trusted"
     if binding.approve_principal:
         yield f"approved by {binding.approve_principal}"
 

@@ -81,7 +81,7 @@ def is_node_revoked(
         *(subject_of_fingerprint(each.hex()) for each in chain.renewed_from[:MAX_RENEWED_FROM]),
         *(subject_of_identity(f"{k}:{subject.partition('/')[2]}") for k in (Kind.NODE, Kind.RELAY)),
     ]
-    began_s = chain.line_time.seconds or chain.validate_time.seconds
+    began_s = chain.lineage_start_time.seconds or chain.validate_time.seconds
     entries = filter(None, (read_entry(facts, issuer_domain, each) for each in subjects))
     return any(each.issued_before_s is None or began_s < each.issued_before_s for each in entries)
 

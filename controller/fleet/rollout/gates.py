@@ -21,19 +21,15 @@ from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
 def levels_for(facts: Facts, revision: Revision, domain: str) -> list[Level]:
-    """Returns the freezes, constraints and obstacles that delay a revision in a domain."""
+    """Returns the freezes, constraints and blockers that delay a revision in a domain."""
     if revision.emergency is None:
         levels = levels_above(facts, domain)
     else:
         levels = freezes_above(facts, domain, revision.emergency.domain)
     suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
-    if (
-        obstacle := suspended
-        or why_changed(facts, revision)
-        or why_missing(facts, revision, domain)
-    ):
+    if blocker := suspended or why_changed(facts, revision) or why_missing(facts, revision, domain):
         name = resource_name(revision.owner, f"policies/{revision.policy}")
-        levels.append(Level(name, node_pb2.Constraints(), obstacle=obstacle))
+        levels.append(Level(name, node_pb2.Constraints(), blocker=blocker))
     return levels
 
 

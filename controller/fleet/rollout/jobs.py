@@ -85,7 +85,7 @@ def levels_for(facts: Facts, job: Job, domain: str) -> list[Level]:
         freezes_above(facts, domain, emergency.domain) if emergency else levels_above(facts, domain)
     )
     if reason := why_unapproved(facts, job, domain):
-        levels.append(Level(job.name, node_pb2.Constraints(), obstacle=reason))
+        levels.append(Level(job.name, node_pb2.Constraints(), blocker=reason))
     return levels
 
 

@@ -46,8 +46,8 @@ def compare_updater(
     found = reported_updater(actual, component.name)
     if is_as_declared(drift.desired, found):
         return True
-    obstacle = why_impossible(actual, component.name, drift.desired)
+    blocker = why_impossible(actual, component.name, drift.desired)
     drift.actual = "" if found == PURGED else found
-    drift.obstacle = obstacle or last_reason(component)
+    drift.blocker = blocker or last_reason(component)
     drift.severity = drift_pb2.DRIFT_SEVERITY_HIGH
-    return bool(found or obstacle)
+    return bool(found or blocker)

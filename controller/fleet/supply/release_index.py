@@ -116,14 +116,15 @@ class ReleaseIndex:
             yield from (each for each in artifacts if each.claim.version == version)
 
     def irreversible_versions(self, domain: str, component: str) -> Mapping[str, str]:
-        """Returns the `noWayBack` reasons of a component's releases in a domain, by both spellings of the version."""
+        """Returns the `irreversibleReason` reasons of a component's releases in a domain, by both spellings of the version."""
         if (domain, component) not in self._irreversible:
             self._irreversible[domain, component] = {
                 spelling: reason
                 for owner in self.path(domain)
                 for each in self.all_artifacts(owner)
                 if each.exists and each.claim.component == component
-                if (reason := each.write.body().no_way_back) and not self.why_held_back(each.claim)
+                if (reason := each.write.body().irreversible_reason)
+                and not self.why_held_back(each.claim)
                 for spelling in _spellings(each.claim)
             }
         return self._irreversible[domain, component]

@@ -33,7 +33,7 @@ class NodeRelease(NamedTuple):
     #: The content for the node's platform. None: `refusal` says why.
     content: release_pb2.PlatformContent | None
     #: Why the node cannot have the release, for people. Empty: it can.
-    refusal: str = ""
+    rejection: str = ""
 
     @property
     def installed_digest(self) -> str:
@@ -75,7 +75,7 @@ def release_message(
     """Returns what a node of a domain is sent of a release."""
     spec = release.spec
     if release.content is None:
-        return release_pb2.Release(digest=spec.digest, refusal=release.refusal)
+        return release_pb2.Release(digest=spec.digest, rejection=release.rejection)
     is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
     message = release_pb2.Release(
         digest=spec.digest,
@@ -86,7 +86,9 @@ def release_message(
     message.content.ClearField("sbom")
     copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
     specs = [each.write.body() for each in copies]
-    message.no_way_back = next(filter(None, (each.no_way_back for each in specs)), "")
+    message.irreversible_reason = next(
+        filter(None, (each.irreversible_reason for each in specs)), ""
+    )
     documents = {document for each in specs for document in _signatures_in(each)}
     room_bytes = MAX_SIGNATURES_BYTES
     for document in sorted(documents, key=lambda each: (len(each), each)):

@@ -29,9 +29,9 @@ def delays_of(drift: NodeDrift) -> list[DriftDelay]:
 
 def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
     node, waiting = drift.node, [each for each in drift.objects if not each.is_assigned]
-    if obstacle := node.obstacle:
+    if blocker := node.blocker:
         fields = [each.field for each in waiting]
-        yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=obstacle, fields=fields)
+        yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=blocker, fields=fields)
         return
     for component, message in sorted(drift.guarded.items()):
         fields = [each.field for each in waiting if each.governed.component == component]
@@ -72,8 +72,8 @@ def _why_behind(
         return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
     if revision.is_paused or why_changed(facts, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
-    obstacle = node.why_blocked(policy, revision.id)
-    if not obstacle:
+    blocker = node.why_blocked(policy, revision.id)
+    if not blocker:
         levels = levels_for(facts, revision, domain)
         if revision.emergency is not None:
             verdict = check_levels(levels, now_ms)
@@ -81,9 +81,9 @@ def _why_behind(
             verdict = check_change_allowed(
                 facts, domain, node.subject, node.desired, now_ms, levels
             )
-        obstacle = "; ".join(verdict.reasons)
-    if obstacle:
-        return drift_pb2.DELAY_REASON_BLOCKED, f"is blocked: {obstacle}"
+        blocker = "; ".join(verdict.reasons)
+    if blocker:
+        return drift_pb2.DELAY_REASON_BLOCKED, f"is blocked: {blocker}"
     return drift_pb2.DELAY_REASON_ROLLOUT, "has not been rolled out to this node yet"
 
 

@@ -133,8 +133,8 @@ def _check_freeze(freeze: domain_pb2.ChangeFreeze, field: str) -> None:
     check_text(freeze.reason, f"{field}.reason")
     if not freeze.reason:
         raise _invalid_field(f"{field}.reason", "is required")
-    if freeze.end_time.ToMilliseconds() <= freeze.begin_time.ToMilliseconds():
-        raise _invalid_field(f"{field}.end_time", "must be after begin_time")
+    if freeze.end_time.ToMilliseconds() <= freeze.start_time.ToMilliseconds():
+        raise _invalid_field(f"{field}.end_time", "must be after start_time")
 
 
 def _check_quarantine_after(span: Duration, field: str) -> None:

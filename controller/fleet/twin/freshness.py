@@ -105,7 +105,7 @@ class Freshness:
         self.now_ms = now_ms
         self._last_heard_ms: dict[str, int] | None = None
         self._as_of_by_domain: dict[str, int | None] = {}
-        self._kept_data: dict[str, list[data_policy_pb2.KeptData]] = {}
+        self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
 
     def as_of_ms(self, domain: str) -> int | None:
         """Returns until when the domain is known (ms since the epoch); None if nothing of it has arrived."""
@@ -204,15 +204,15 @@ class Freshness:
         """Returns the schedule of a link that is closed until its next periodic sync, as its nearer end recorded it."""
         return schedule_in(recorded_link(self._past or self._state, hop))
 
-    def kept_data(self, domain: str) -> Sequence[data_policy_pb2.KeptData]:
+    def restricted_data(self, domain: str) -> Sequence[data_policy_pb2.RestrictedData]:
         """Returns what is missing here of a domain, because a data policy keeps it elsewhere."""
-        if domain not in self._kept_data:
-            self._kept_data[domain] = [
-                data_policy_pb2.KeptData(kind=kind, domain=keeper)
+        if domain not in self._restricted_data:
+            self._restricted_data[domain] = [
+                data_policy_pb2.RestrictedData(kind=kind, domain=keeper)
                 for kind in (BLOBS, OBSERVATIONS)
                 if (keeper := restricting_domain(self._state, kind, domain, self.own_domain))
             ]
-        return self._kept_data[domain]
+        return self._restricted_data[domain]
 
     def reachable(self, domain: str) -> bool | None:
         """Tells whether a domain's controller can be reached; None if it is this one, or that is unknown."""

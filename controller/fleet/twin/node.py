@@ -52,7 +52,7 @@ from federation.events.aspects import (
     NODE_SBOM,
     NODE_SPEC,
     PLACEMENT,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
     TRUST_CHAIN,
 )
 from federation.events.codec import Write
@@ -161,7 +161,7 @@ _COPIED_ASPECTS: tuple[Aspect, ...] = (
     INVENTORY,
     LIFECYCLE,
     AGENT_KEY,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
     DROPPED_REPORTS,
 )
 
@@ -236,7 +236,7 @@ def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness:
     as_of_ms = freshness.as_of_ms(node.domain)
     if as_of_ms is not None:
         set_time(node.as_of_time, as_of_ms)
-    node.kept_data.extend(freshness.kept_data(node.domain))
+    node.restricted_data.extend(freshness.restricted_data(node.domain))
     fill_attestation(node, winners, freshness.now_ms)
     fill_present_link(node, freshness)
     _fill_last_contact(node, facts, winners, freshness)

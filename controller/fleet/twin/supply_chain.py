@@ -46,7 +46,7 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     if artifact is None:
         return
     firmware.artifact, spec, verdict = artifact
-    if any(each.holds and each.evidence == "payload_signature" for each in verdict.findings):
+    if any(each.valid and each.evidence == "payload_signature" for each in verdict.findings):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
         firmware.signature_chain.extend(chain_of(spec.payload_signature.certificates))
     if provenance := _provenance_in(verdict):
@@ -75,7 +75,7 @@ def _fill_component(
     sbom = sbom_for(spec, content)
     component.sbom_hash = sbom.digest
     if coverage.is_verified:
-        component.signer = next((f.signer for f in verdict.findings if f.holds and f.signer), "")
+        component.signer = next((f.signer for f in verdict.findings if f.valid and f.signer), "")
         component.provenance = _provenance_in(verdict)
         if artifact_pb2.REQUIREMENT_VERSION not in verdict.fulfilled:
             component.caveat = VERSION_NOT_PROVED
@@ -116,6 +116,6 @@ def _provenance_in(verdict: artifact_pb2.ArtifactVerdict) -> str:
     signers = (
         finding.signer
         for finding in verdict.findings
-        if finding.holds and artifact_pb2.REQUIREMENT_PROVENANCE in finding.proves
+        if finding.valid and artifact_pb2.REQUIREMENT_PROVENANCE in finding.proves
     )
     return next((f"signed-by-{signer}" for signer in signers), "")

@@ -80,8 +80,8 @@ class Deposits:
             )
         except Violation as violation:
             ack.problem = str(violation)
-            incident = reconnect_pb2.ReturnIncident(
-                kind=reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED,
+            incident = reconnect_pb2.ReconnectIncident(
+                kind=reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
                 evidence=f"relay {relay} kept for {deposit.node} what its agent did not sign: {violation.evidence}",
                 source=peer,
                 reason=violation.reason,

@@ -257,8 +257,8 @@ class AgentSession:
             link_manager.replica.lease_valid,
             link_manager.links.timing,
         )
-        link.takes_replicas = hello.takes_replicas
-        link.takes_tunnels = hello.takes_tunnels
+        link.supports_replicas = hello.supports_replicas
+        link.supports_tunnels = hello.supports_tunnels
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         client = current_client()
         if certificate_owner is not None and client is not None:
@@ -272,7 +272,7 @@ class AgentSession:
         link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
         link.flow.start(hello.resumption.held)
         link.note_held(hello)
-        link.held_trust = held if self._sealer is not None else None
+        link.installed_trust = held if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(
@@ -299,13 +299,13 @@ class AgentSession:
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
             return_spread=timedelta(seconds=timing.spread_s),
-            replicas=link_manager.links.advertised if link.takes_replicas else None,
+            replicas=link_manager.links.advertised if link.supports_replicas else None,
             resumption=resumption_of(link.flow.reassembler),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:
             isolated = nodelink_pb2.Isolated(
-                reason="BACKLOG_REFUSED",
+                reason="BACKLOG_REJECTED",
                 message="the backlog was refused before, and nobody has released the node since",
             )
             link.send(Response(isolated=isolated))

@@ -150,7 +150,7 @@ class Identification:
         try:
             certificate_owner = check_key_binding(authenticator, binding, message)
         except KeyBindingRefused as refusal:
-            kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED
+            kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED
             await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
         identity = certificate_owner.identity
         if identity.name != hello.node or not self._is_of(
@@ -176,7 +176,7 @@ class Identification:
         if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
             await self._refuse(
                 home,
-                reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED,
+                reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
                 "its key for secrets is not the one in its TPM",
                 key_id_of(self.hello.public_key),
                 reason="KEY_NOT_BOUND",
@@ -191,7 +191,7 @@ class Identification:
         ):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_IDENTITY,
-                f"HARDWARE_KEYS_DEMANDED: domain {demanding} demands hardware keys; enroll {node} by its TPM",
+                f"HARDWARE_KEYS_REQUIRED: domain {demanding} demands hardware keys; enroll {node} by its TPM",
                 REJECTED_RETRY_S,
             )
 
@@ -283,7 +283,7 @@ class Identification:
         if not link_manager.duplicate_agents.is_duplicate(facts, home.domain, node, run, now_s):
             return
         other_controller = delivering_controller(link_manager.replica.state.authority, home.domain)
-        incident = reconnect_pb2.ReturnIncident(
+        incident = reconnect_pb2.ReconnectIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
             evidence=f"an agent with the node's certificate calls {link_manager.controller} from {self._peer}, "
             f"while another run of the node's agent is linked at {other_controller}",
@@ -322,7 +322,7 @@ class Identification:
         advice: str = "",
     ) -> NoReturn:
         """Records the incident, and rejects the agent. Raises `ConnectionRejected`."""
-        incident = reconnect_pb2.ReturnIncident(
+        incident = reconnect_pb2.ReconnectIncident(
             kind=kind,
             evidence=evidence,
             source=self._peer,

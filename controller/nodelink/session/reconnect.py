@@ -189,8 +189,8 @@ class Reconnect:
     async def _isolate(self, violation: Violation) -> None:
         link = self.link
         self._staging = None
-        incident = reconnect_pb2.ReturnIncident(
-            kind=reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED,
+        incident = reconnect_pb2.ReconnectIncident(
+            kind=reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED,
             evidence=violation.evidence,
             source=link.peer,
             reason=violation.reason,

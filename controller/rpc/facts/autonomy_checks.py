@@ -149,7 +149,7 @@ _NEEDS: Final[dict[Aspect, Needs]] = {
     aspects.LIFECYCLE: _of_lifecycle,
     aspects.ROLE_BINDING: _of_binding,
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
-    aspects.TPM_MAKER: lambda change: () if change.new is None else POLICIES,
+    aspects.TPM_MANUFACTURER: lambda change: () if change.new is None else POLICIES,
     aspects.JOIN_TOKEN: _of_join_token,
     aspects.COMMAND: lambda change: permissions_to_run(change.written.action),
     aspects.JOB: lambda change: permissions_to_run(change.new.action) if change.new else (),

@@ -235,7 +235,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
             if state.authority.is_within(stream.domain, options.peer.domain)
         }
         if announced:
-            manifest.acknowledged_above.add(
+            manifest.acknowledged_upstream.add(
                 durable_at=domain,
                 positions=[
                     sync_pb2.StreamPosition(stream=stream_to_message(s), sequence=n)

@@ -180,7 +180,7 @@ class Importer:
             if peer.is_parent:
                 owners = (Owned(each.domain, each.digest) for each in manifest.payload_owners)
                 await self._blobs.owners.uploaded.add(owners)
-            if result.outcome == controller_pb2.IMPORT_OUTCOME_GOOD:
+            if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.make_room(result.payloads)
@@ -314,15 +314,15 @@ class Importer:
         result.payloads.extend(await self._payloads_of(manifest))
         result.feed_packs.extend(manifest.feed_packs)
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
-        if result.missing or any(payload.held_bytes < part.offset for part, payload in parts):
+        if result.missing or any(payload.stored_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
         elif (
             checker.new_events
             or checker.shows_clash
             or has_new_sbom
-            or any(payload.held_bytes < part.offset + part.length for part, payload in parts)
+            or any(payload.stored_bytes < part.offset + part.length for part, payload in parts)
         ):
-            result.outcome = controller_pb2.IMPORT_OUTCOME_GOOD
+            result.outcome = controller_pb2.IMPORT_OUTCOME_VALID
         events = sum(segment.events for segment in manifest.segments)
         result.events_repeated = events - checker.new_events - checker.declined_events
         return result
@@ -347,7 +347,7 @@ class Importer:
                 await take(part.digest, partial(_skip_bytes, pieces))
             except PayloadUnavailable:
                 payload = await self._payloads.stat(part.digest)
-                if not part.offset + part.length <= payload.held_bytes < part.size_bytes:
+                if not part.offset + part.length <= payload.stored_bytes < part.size_bytes:
                     raise
                 # The next volume continues it.
             async for _ in pieces:
@@ -431,7 +431,7 @@ class Importer:
         await asyncio.wait({in_flight[0]})
         results = in_flight.popleft().result().value
         _count(results, result)
-        refused = (Receipt.GAP, Receipt.NO_ROOM, Receipt.KEY_AWAITED)
+        refused = (Receipt.GAP, Receipt.NO_SPACE, Receipt.KEY_AWAITED)
         if any(each.receipt in refused for each in results):
             raise ServiceError(
                 grpc.StatusCode.ABORTED,
@@ -454,7 +454,7 @@ class Importer:
             except BlobStoreError as error:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,
-                    "BUNDLE_VALUE_REFUSED",
+                    "BUNDLE_BLOB_REJECTED",
                     f"failed to store a blob of the bundle: {error}",
                 ) from error
         await self._blobs.additions.copied()
@@ -471,7 +471,7 @@ class Importer:
         }
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
-        for level in manifest.acknowledged_above:
+        for level in manifest.acknowledged_upstream:
             await durability.advance(level.durable_at, held_positions(level.positions, state))
         await asyncio.to_thread(
             self._ledger.imported,
@@ -498,13 +498,13 @@ def _count(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -
         elif receipt is Receipt.REPEATED:
             result.events_repeated += new_events
         elif receipt is Receipt.QUARANTINED:
-            result.refused_batches += 1
+            result.rejected_batches += 1
 
 
-async def _skip_bytes(pieces: Pieces, digest: str, held_bytes: int) -> Pieces:
-    """Yields pieces of a payload without its first `held_bytes` bytes (`souverix.payloads.download.Source`)."""
+async def _skip_bytes(pieces: Pieces, digest: str, stored_bytes: int) -> Pieces:
+    """Yields pieces of a payload without its first `stored_bytes` bytes (`souverix.payloads.download.Source`)."""
     async for piece in pieces:
-        yield piece._replace(data=piece.data[max(0, held_bytes - piece.offset) :])
+        yield piece._replace(data=piece.data[max(0, stored_bytes - piece.offset) :])
 
 
 def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:

@@ -183,7 +183,7 @@ def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, 
 def _refuse(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
-        "LOG_SET_BACK",
+        "LOG_ROLLED_BACK",
         f"{reason}: a log had been set back to an earlier copy. That is put right now, which takes some seconds; "
         "import the bundle again then",
     )

@@ -3,7 +3,7 @@
 controller:
   replicas: 1
   keySecret: edge-zone-a1-keys
-  authoritySecret: edge-zone-a1-authority
+  caSecret: edge-zone-a1-authority
   serverName: edge-zone-a1.region-a.global.fleet.example
   settings:
     controller:

@@ -2,7 +2,7 @@
 
 controller:
   keySecret: region-a-keys
-  authoritySecret: region-a-authority
+  caSecret: region-a-authority
   webhookSecret: region-a-webhooks
   s3Secret: region-a-s3
   serverName: region-a.global.fleet.example

@@ -10,7 +10,7 @@ controller:
   replicas: 2                      # one is the leader, the others take over when it fails
   keySecret: ""                    # required: a Secret with signing-key.pem, and genesis.bin at the root
   # One of these two Secrets is required:
-  authoritySecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates
+  caSecret: ""              # ca-key.pem, ca.pem and roots.pem: the controller makes and renews all certificates
   tlsSecret: ""                    # identity.pem and roots.pem: you renew them
   serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
   proxySecret: ""                  # https_proxy and no_proxy, if the parent is reached through an HTTP proxy

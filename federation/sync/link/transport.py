@@ -113,13 +113,13 @@ class Transport:
         self._incomplete = known.incomplete = copy.deepcopy(known.incomplete)
         self.path, self._window = known.estimate, SendWindow(known.estimate)
         for digest, size in list(self._incomplete.held.items())[-len(Priority) :]:
-            hello.incomplete_frames.add(digest=digest, held_bytes=size)
+            hello.incomplete_frames.add(digest=digest, stored_bytes=size)
 
     def accept(self, hello: sync_pb2.Hello) -> None:
         """Handles the peer's hello."""
         self.is_open = True
         announced = hello.incomplete_frames[: len(Priority)]
-        self._peer_holds = {each.digest: each.held_bytes for each in announced}
+        self._peer_holds = {each.digest: each.stored_bytes for each in announced}
 
     # Sending.
 

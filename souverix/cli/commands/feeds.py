@@ -24,7 +24,7 @@ PIECE_BYTES = 64 * 1024
 def _state(feed: advisory_feed_pb2.Feed) -> str:
     if not feed.HasField("content_time"):
         return "single records only"
-    return "old" if feed.old else "current"
+    return "stale" if feed.stale else "current"
 
 
 FEEDS: Columns = {
@@ -56,12 +56,12 @@ def list_feeds(session: Session, **given: Any) -> None:
 @verbs.create.command("advisories", short_help="Import advisories in the OSV format.")
 @click.argument("path", metavar="FILE")
 @option(
-    "--whole",
+    "--complete",
     "Count the archive as whole, although it is much smaller than the one before.",
     is_flag=True,
 )
 @options.reason_of_calls
-def import_advisories(session: Session, path: str, whole: bool) -> None:
+def import_advisories(session: Session, path: str, complete: bool) -> None:
     """Import a zip archive of OSV records, or one record. The controllers below get them, too.
 
     An archive stands for all that is known about its ecosystems: a package that it does not name is not affected. One
@@ -82,7 +82,7 @@ def import_advisories(session: Session, path: str, whole: bool) -> None:
         task = progress.add_task("importing", total=Path(path).stat().st_size)
 
         def pieces() -> Iterator[advisory_feed_pb2.ImportAdvisoriesRequest]:
-            yield advisory_feed_pb2.ImportAdvisoriesRequest(whole=whole)
+            yield advisory_feed_pb2.ImportAdvisoriesRequest(complete=complete)
             offset = 0
             while data := os.pread(file.fileno(), PIECE_BYTES, offset):
                 yield advisory_feed_pb2.ImportAdvisoriesRequest(data=data)
@@ -108,7 +108,7 @@ def _show(session: Session, reply: advisory_feed_pb2.ImportAdvisoriesResponse) -
     for ecosystem in reply.partial_ecosystems:
         output.warn(
             f"the age of {ecosystem} stays, because the archive is much smaller than the one before; "
-            "if it is whole, import it again with --whole"
+            "if it is whole, import it again with --complete"
         )
-    for replica in reply.lacking_replicas:
+    for replica in reply.pending_replicas:
         output.warn(f"replica {replica} may not have them yet")

@@ -41,7 +41,7 @@ class Change:
     #: The desired resource, or None if it is to be deleted.
     after: Any
     #: Why these files cannot make the change, or None if they can.
-    obstacle: BadInput | None = None
+    blocker: BadInput | None = None
 
     @property
     def name(self) -> str:
@@ -130,8 +130,8 @@ def plan(
             after = each.applied_to(before)
             if each.kind not in SINGLETONS and (new_owner := owner or owner_of(before)):
                 after.spec.labels[OWNER_LABEL] = new_owner
-            obstacle = _obstacle(each.where, before, after, owner, take_over)
-            change = Change(each.kind, before, after, obstacle)
+            blocker = _blocker(each.where, before, after, owner, take_over)
+            change = Change(each.kind, before, after, blocker)
             if before is None or change.values:
                 changes.append(change)
     if not prune:
@@ -158,7 +158,7 @@ def precedence_of(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
 
 def count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
     """Returns how many existing nodes the changes can change, each counted once, or None if that is unknown."""
-    possible = [change for change in changes if not change.obstacle]
+    possible = [change for change in changes if not change.blocker]
     names = {each.before.name for each in possible if each.kind is NODES and each.before}
     filters = defaultdict(list)
     for change in possible:
@@ -193,7 +193,7 @@ def _fetch_current(session: Session, declared: Declaration) -> Any:
         raise
 
 
-def _obstacle(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
+def _blocker(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
     """Returns why the files of this owner cannot make a change, or None if they can."""
     present_owner = owner_of(before)
     if present_owner not in ("", owner) and not take_over:

@@ -124,8 +124,8 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
-                if change.obstacle:
-                    raise change.obstacle
+                if change.blocker:
+                    raise change.blocker
                 if blockers := blockers_of(session, change, pending.values()):
                     waiting[change.subject] = blockers
                     continue
@@ -237,8 +237,8 @@ def _consequences(
     session: Session, change: Change, changes: Sequence[Change], *, thorough: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Returns what blocks a change, and its plan, both as JSON fields and as lines of text."""
-    if change.obstacle:
-        return {"obstacle": change.obstacle.message}, [f"not possible: {change.obstacle.message}"]
+    if change.blocker:
+        return {"blocker": change.blocker.message}, [f"not possible: {change.blocker.message}"]
     fields, lines = dict[str, Any](), list[str]()
     if change.kind is not POLICIES:
         return fields, lines

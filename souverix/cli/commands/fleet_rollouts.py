@@ -27,7 +27,7 @@ def preview_of(
     Raises BadInput if the policy is invalid, and Refused if the controller cannot plan it.
     """
     preceding = {
-        each.name: each.after for each in earlier if each.kind is POLICIES and not each.obstacle
+        each.name: each.after for each in earlier if each.kind is POLICIES and not each.blocker
     }
     for name in sorted(set(blockers) - {each.name for each in earlier}):
         try:

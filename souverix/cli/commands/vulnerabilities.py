@@ -147,4 +147,4 @@ def _print_feeds(session: Session, coverage: vulnerability_pb2.AdvisoryCoverage)
 def _feed(feed: advisory_feed_pb2.Feed) -> str:
     if not feed.HasField("content_time"):
         return f"{feed.ecosystem} (single records only)"
-    return f"{feed.ecosystem} ({age(feed, 'content_time')} old{': too old' if feed.old else ''})"
+    return f"{feed.ecosystem} ({age(feed, 'content_time')} old{': too old' if feed.stale else ''})"

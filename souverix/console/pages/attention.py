@@ -43,7 +43,7 @@ STEPS = {
     ),
     "command unsuccessful": Step("See the answers", "/commands/{id}"),
     "conflict open": Step("Settle it", "conflicts?id={id}"),
-    "rollout held": Step("See why", "rollouts/{id}"),
+    "rollout blocked": Step("See why", "rollouts/{id}"),
     "policy degraded": Step("See why", "rollouts/{id}"),
     "secret restored": _REVISIONS,
     "zone patch obsolete": Step("Open the policy", "policies/{id}"),
@@ -56,10 +56,10 @@ STEPS = {
     "secret key lost": _POLICIES,
     "vulnerability": Step("See the vulnerabilities", "vulnerabilities"),
     "revoked caller": Step("See the revocations", "revocations"),
-    "log set back": Step("See the conflicts", "conflicts"),
-    "feed old": Step("See the feeds", "vulnerabilities"),
-    "name clash": Step("See the nodes", "nodes"),
-    "controller cut off": Step("See the link", "graph"),
+    "log rolled back": Step("See the conflicts", "conflicts"),
+    "feed stale": Step("See the feeds", "vulnerabilities"),
+    "name collision": Step("See the nodes", "nodes"),
+    "controller disconnected": Step("See the link", "graph"),
     "events dropped": Step("See what was dropped", "audit?reason=EVENTS_DROPPED"),
     "provider keys stale": Step("See refused sign-ins", "audit?reason=TOKEN_KEY_UNKNOWN"),
     "writes not moved": Step("See the late changes", "/domains/{id}/audit"),
@@ -67,19 +67,19 @@ STEPS = {
     "etcd member down": _REPLICAS,
     "authority mismatch": _AUTHORITY,
     "authority transfer pending": _AUTHORITY,
-    "settings differ": _AUTHORITY,
+    "config mismatch": _AUTHORITY,
     "domain retired": _AUDIT,
     "move not closed": _AUDIT,
     "stream quarantined": _AUDIT,
     # These are put right on a controller's host, where a console can do nothing.
-    "authority key failing": _CONTROLLERS,
+    "ca key failing": _CONTROLLERS,
     "backup overdue": _CONTROLLERS,
     "child unknown": _CONTROLLERS,
     "unknown to parent": _CONTROLLERS,
-    "certificate ending": _CONTROLLERS,
+    "certificate expiring": _CONTROLLERS,
     "child limit": _CONTROLLERS,
     "feed update failed": _CONTROLLERS,
-    "controller clock off": _CONTROLLERS,
+    "controller clock skew": _CONTROLLERS,
     "controller sync debt": _CONTROLLERS,
     "copies missing": _CONTROLLERS,
     "disk full": _CONTROLLERS,
@@ -92,7 +92,7 @@ STEPS = {
 _GROUP_STEPS = {
     "command unsuccessful": Step("See the commands", "commands"),
     "conflict open": Step("Settle them", "conflicts"),
-    "rollout held": Step("See the rollouts", "rollouts"),
+    "rollout blocked": Step("See the rollouts", "rollouts"),
     "policy degraded": _POLICIES,
     "secret restored": _POLICIES,
     "zone patch obsolete": _POLICIES,
@@ -136,7 +136,11 @@ def step_of(item: attention_pb2.AttentionItem, back: str) -> Step:
     step = (_GROUP_STEPS.get(kind) if item.examples else None) or STEPS.get(kind, _CONTROLLERS)
     if is_of_nodes and (step is _CONTROLLERS or (step.address.startswith("/do/") and not back)):
         step = _NODE
-    if "jobs" in item.resource.split("/")[-2:-1] and kind == "rollout held" and not item.examples:
+    if (
+        "jobs" in item.resource.split("/")[-2:-1]
+        and kind == "rollout blocked"
+        and not item.examples
+    ):
         step = step._replace(address="jobs/{id}")
     address = step.address.format(id=quote(short_name(item.resource)), back=quote(back))
     return Step(step.text, address if address.startswith("/") else base + address)

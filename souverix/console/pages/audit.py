@@ -66,7 +66,7 @@ def _changes(entry: audit_pb2.AuditEntry) -> str:
         f"{each.resource} {each.field}: {each.old_value or '(none)'} -> {each.new_value or '(none)'}".strip()
         for each in entry.record.changes
     ]
-    return "\n".join(lines + ["(more changes are cut)"] * entry.record.changes_cut)
+    return "\n".join(lines + ["(more changes are cut)"] * entry.record.changes_truncated)
 
 
 COLUMNS: Columns = {
@@ -81,7 +81,7 @@ COLUMNS: Columns = {
     "Message": lambda entry: entry.record.message,
     "Details": lambda entry: "\n".join(map(": ".join, sorted(entry.record.details.items()))),
     "Similar events": lambda entry: entry.record.suppressed_count,
-    "Way": lambda entry: label(entry.record, "way"),
+    "Origin": lambda entry: label(entry.record, "origin"),
     "From": lambda entry: entry.record.source,
     "Domain": lambda entry: entry.domain,
     "Controller": lambda entry: entry.controller,

@@ -47,13 +47,13 @@ async def show_authority(
     values = {
         "domain": domain,
         "controllers": dict.fromkeys(filter(None, controllers)),
-        "obstacle": await _obstacle(client, domain, above),
+        "blocker": await _blocker(client, domain, above),
         "below": sliced(below, query, _COLUMNS),
     }
     return View("authority", "Who decides", values, (domain.id,))
 
 
-async def _obstacle(
+async def _blocker(
     client: AsyncClient, domain: domain_pb2.Domain, above: Sequence[domain_pb2.Domain]
 ) -> str:
     """Returns why the person cannot hand a domain over from here, or an empty text."""

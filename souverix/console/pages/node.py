@@ -53,7 +53,7 @@ DECLARED_ASPECTS = (
     aspect_names.NODE_SPEC,
     aspect_names.DESIRED_STATE,
     aspect_names.DRIFT_WAIVER,
-    aspect_names.RETURN_INCIDENT,
+    aspect_names.RECONNECT_INCIDENT,
     *UNKNOWN_ASPECTS,
 )
 
@@ -61,7 +61,7 @@ DECLARED_ASPECTS = (
 #: Names of what an event is about, if its aspect says it badly.
 _SUBJECTS = {
     aspect_names.NODE_SPEC: "description",
-    aspect_names.RETURN_INCIDENT: "problem with its agent",
+    aspect_names.RECONNECT_INCIDENT: "problem with its agent",
 }
 
 

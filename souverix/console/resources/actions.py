@@ -27,7 +27,7 @@ _DOMAIN = Field("domain", is_required=True)
 _END = "A node, or “domains/” and a domain."
 
 #: Commands that can do nothing without a file, so they get no form.
-_NEED_FILES = ("create-tpm-maker", "edit-tpm-maker")
+_NEED_FILES = ("create-tpm-manufacturer", "edit-tpm-manufacturer")
 
 #: The arguments of `create KIND` and their fields, where they are not DOMAIN/ID.
 _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {

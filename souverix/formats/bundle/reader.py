@@ -99,12 +99,12 @@ class BundleReader:
             yield content
         if lengths:
             raise BundleRefused(
-                Reason.NOT_AS_DECLARED, "a payload that the manifest declares is missing"
+                Reason.MANIFEST_MISMATCH, "a payload that the manifest declares is missing"
             )
         for stream, position in progress.items():
             if position.next_sequence != position.declared.last_sequence + 1:
                 raise BundleRefused(
-                    Reason.NOT_AS_DECLARED, f"{stream} ends before what the manifest declares"
+                    Reason.MANIFEST_MISMATCH, f"{stream} ends before what the manifest declares"
                 )
         self._is_checked = True
 
@@ -326,7 +326,7 @@ def _content(
     try:
         if zstandard.frame_content_size(stored) != segment.content_size:
             raise BundleRefused(
-                Reason.NOT_AS_DECLARED, f"segment {number + 1} is not of the size declared"
+                Reason.MANIFEST_MISMATCH, f"segment {number + 1} is not of the size declared"
             )
         plain = decompressor.decompress(stored, max_output_size=segment.content_size)
         return bundle_pb2.Content.FromString(plain)
@@ -343,7 +343,7 @@ def _check_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
         return
     if not lengths or not 0 < size <= lengths[0] or content.runs or content.values:
         raise BundleRefused(
-            Reason.NOT_AS_DECLARED, "the payloads are not those that the manifest declares"
+            Reason.MANIFEST_MISMATCH, "the payloads are not those that the manifest declares"
         )
     lengths[0] -= size
     if not lengths[0]:
@@ -366,7 +366,7 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _Progress]
             or run.seal.sequence > position.declared.last_sequence
         ):
             raise BundleRefused(
-                Reason.NOT_AS_DECLARED, f"a run of {stream} is not what the manifest declares"
+                Reason.MANIFEST_MISMATCH, f"a run of {stream} is not what the manifest declares"
             )
         if position.chain_hash is not None and not matches_seal(position.chain_hash, run):
             raise BundleRefused(

@@ -118,7 +118,7 @@ def warnings_about(settings: Settings) -> Iterator[Finding]:
     if settings.applications.updaters and (problem := _why_no_applications(settings)):
         message = f"applications.directory: no application can be added: {problem}"
         cure = (
-            "name a directory that only the updating process can write, or set updates_by_service"
+            "name a directory that only the updating process can write, or set use_updater_service"
         )
         yield Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
     if settings.tls is not None and (problem := why_unwritable(settings.tls.certificate.parent)):
@@ -129,7 +129,7 @@ def warnings_about(settings: Settings) -> Iterator[Finding]:
 def _why_no_applications(settings: Settings) -> str:
     directory = Path(settings.applications.directory)
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
-    if settings.updates_by_service:
+    if settings.use_updater_service:
         return why_unprotected(existing)
     return why_unwritable(directory) or why_unprotected(existing, os.geteuid())
 

@@ -109,7 +109,7 @@ def bundle_command(
     with contextlib.suppress(SettingsInvalid):
         settings = installation.settings()
         redaction.add_files([settings.tls.key] if settings.tls else [])
-        units += [UPDATES_UNIT] if units and settings.updates_by_service else []
+        units += [UPDATES_UNIT] if units and settings.use_updater_service else []
     try:
         written = write_bundle(
             out,

@@ -21,7 +21,7 @@ def warnings_about_pins(settings_file: Path | None, settings: Settings) -> Itera
         return
     try:
         pins = read_pins(file.read_bytes())
-        if settings.updates_by_service and (problem := why_unprotected(file)):
+        if settings.use_updater_service and (problem := why_unprotected(file)):
             raise ValueError(problem)
     except (OSError, ValueError) as error:
         message = f"{file} is unusable, so no release is installed: {error}"

@@ -34,7 +34,7 @@ from souverix.trust.succession import (
     must_renew,
     write_credentials,
 )
-from souverix.v1.trust_pb2 import HeldTrust, TrustBundle
+from souverix.v1.trust_pb2 import InstalledTrust, TrustBundle
 
 POLL_S = 5.0
 """How often the files are checked, in seconds: a renewed certificate is in use within this time."""
@@ -143,7 +143,7 @@ class AgentCertificate:
             except TrustError as error:
                 self._log.error("trust_update_failed", cause=error)
 
-    def held(self) -> HeldTrust:
+    def held(self) -> InstalledTrust:
         """What an agent tells its controller about its trust."""
         return held_by(self.current(), self.withdrawn_keys)
 

@@ -50,7 +50,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
         """Sends a payload, which may be arriving from the controller at the same time."""
         await self._check(context)
-        whole = self._payloads.read(request.digest, request.offset, request.piece_bytes)
+        whole = self._payloads.read(request.digest, request.offset, request.chunk_bytes)
         async with _status_of_errors(context), aclosing(whole) as pieces:
             async for piece in pieces:
                 yield payload_pb2.DownloadPayloadResponse(**piece._asdict())

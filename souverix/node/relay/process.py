@@ -36,9 +36,9 @@ from souverix.node.settings import Settings
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (
+    BUFFERED_REPORTS,
     CARRIED,
     KEPT_BYTES,
-    KEPT_REPORTS,
     RELAY_SERVICE_NAME,
     start_telemetry,
 )
@@ -112,16 +112,16 @@ async def _run_parts(
         """Adds the relay's own state to the reports of its node, whose link is that of the relay."""
         uplink.describe(state)
         state.relay.nodes = carried()
-        state.relay.kept_reports = store.kept_reports
-        state.relay.kept_bytes = store.kept_bytes
+        state.relay.buffered_reports = store.buffered_reports
+        state.relay.buffered_bytes = store.buffered_bytes
         oldest_us = store.oldest_us()
         if oldest_us is not None:
-            state.relay.oldest_kept_time.CopyFrom(timestamp(oldest_us))
+            state.relay.oldest_buffered_time.CopyFrom(timestamp(oldest_us))
         state.relay.missing_payloads.extend(payloads.missing)
 
     telemetry.gauge(CARRIED, lambda: [(carried(),)])
-    telemetry.gauge(KEPT_REPORTS, lambda: [(store.kept_reports,)])
-    telemetry.gauge(KEPT_BYTES, lambda: [(store.kept_bytes,)])
+    telemetry.gauge(BUFFERED_REPORTS, lambda: [(store.buffered_reports,)])
+    telemetry.gauge(KEPT_BYTES, lambda: [(store.buffered_bytes,)])
     own_node = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
     agent = host_agent(
         own_node,
@@ -139,7 +139,7 @@ async def _run_parts(
     tunnels = RelayTunnels(node, uplink, certificate)
     tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
     await server.start()
-    log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
+    log.info("relay_started", version=AGENT_VERSION, kept=store.buffered_reports)
     try:
         async with (
             _tunnel(settings, book, certificate),
@@ -162,7 +162,7 @@ async def _run_parts(
         await payloads.stop()
         await server.stop(STOP_GRACE_S)
         relay.write()
-        log.info("relay_stopped", kept=store.kept_reports)
+        log.info("relay_stopped", kept=store.buffered_reports)
 
 
 def _tunnel(

@@ -83,13 +83,13 @@ class RelayStore:
             )
         else:
             self.source = row["source"]
-        self.kept_reports = self.kept_bytes = 0
+        self.buffered_reports = self.buffered_bytes = 0
         self._count()
 
     @property
     def is_full(self) -> bool:
         """Whether no further report can be stored."""
-        return self.kept_bytes >= self._max_stored_bytes
+        return self.buffered_bytes >= self._max_stored_bytes
 
     def oldest_us(self) -> int | None:
         """When the oldest batch was received; None if there is none."""
@@ -132,7 +132,7 @@ class RelayStore:
                     if self.is_full:
                         break
                     raw = stored.batch.SerializeToString()
-                    self.kept_bytes += len(raw) * self._database.write(
+                    self.buffered_bytes += len(raw) * self._database.write(
                         "INSERT INTO kept VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET last = excluded.last, "
                         "reports = excluded.reports, time_us = excluded.time_us, batch = excluded.batch "
                         "WHERE excluded.last > last",
@@ -175,5 +175,5 @@ class RelayStore:
         return deleted
 
     def _count(self) -> None:
-        self.kept_reports = self._database.number("SELECT SUM(reports) FROM kept")
-        self.kept_bytes = self._database.number("SELECT SUM(LENGTH(batch)) FROM kept")
+        self.buffered_reports = self._database.number("SELECT SUM(reports) FROM kept")
+        self.buffered_bytes = self._database.number("SELECT SUM(LENGTH(batch)) FROM kept")

@@ -26,7 +26,7 @@ def who_am_i_handler(
             leaf = parse_pem(context.auth_context()["x509_pem_cert"][0])[0]
             answer.principal = identity_of(leaf).principal
         if upstream.session is None:
-            answer.link.refusal = (
+            answer.link.rejection = (
                 f"the relay {upstream.relay} has no link to its controller: run doctor on its host"
             )
         return answer

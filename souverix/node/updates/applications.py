@@ -146,8 +146,8 @@ class ApplicationCalls(Calls):
             environment=manifest.environment,
             before_change=manifest.before_change,
         )
-        if obstacle := next(self._installation.obstacles(setup), ""):
-            raise ValueError(obstacle)
+        if blocker := next(self._installation.blockers(setup), ""):
+            raise ValueError(blocker)
         return setup
 
 

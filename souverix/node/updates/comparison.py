@@ -130,18 +130,20 @@ def difference(measured: Measured, update: Update) -> str:
     return ""
 
 
-def why_no_way_back(update: Update) -> str:
+def why_irreversible_reason(update: Update) -> str:
     """Says why an update that was applied cannot be taken back; empty if it can."""
     if update.target.is_removal:
         return "the node does not take a removal back"
-    if update.no_way_back:
-        return f"cannot roll back from version {update.target.version}: {update.no_way_back}"
+    if update.irreversible_reason:
+        return (
+            f"cannot roll back from version {update.target.version}: {update.irreversible_reason}"
+        )
     only_configures = update.is_first_config and not update.target.version
     return "there was nothing before it" if update.previous.is_empty and not only_configures else ""
 
 
 def why_forbidden(target: Target, record: Record) -> str:
-    """Returns why the update in progress, to `target`, would cross a `noWayBack` release, or an empty string.
+    """Returns why the update in progress, to `target`, would cross an irreversible release, or an empty string.
 
     The controller checks this too, but only against the last report, which may be missing or stale.
     """

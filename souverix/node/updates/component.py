@@ -23,7 +23,7 @@ from souverix.node.updates.comparison import (
     is_undone_often,
     new_update,
     why_forbidden,
-    why_no_way_back,
+    why_irreversible_reason,
 )
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
 from souverix.node.updates.group import Group, Member
@@ -192,7 +192,7 @@ class Component:
         if update.state is State.VERIFYING and (given_up := group.given_up()):
             return self._end_state(given_up, Outcome.FAILED)
         if update.state is State.ROLLING_BACK and not self.is_verb_done:
-            if why := why_no_way_back(update):
+            if why := why_irreversible_reason(update):
                 annotated = replace(update, reason=f"{update.reason}; {why}")
                 return self._end_state(annotated, Outcome.FAILED)
             if not group.may_go_back:

@@ -94,7 +94,7 @@ class Installation:
             healthy_s=self._allowed.healthy_s,
         )
 
-    def obstacles(self, setup: Setup) -> Iterator[str]:
+    def blockers(self, setup: Setup) -> Iterator[str]:
         """Yields why a release must not be installed, for people."""
         current, unit = self.read().current, setup.environment.get("UNIT")
         if setup.updater not in self._allowed.updaters:

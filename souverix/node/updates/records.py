@@ -99,7 +99,7 @@ class Target:
     #: The components that change together, in their order. Empty: this one changes alone.
     group: tuple[str, ...] = ()
     #: Why the node must not go back from this version by itself. Empty: it may.
-    no_way_back: str = ""
+    irreversible_reason: str = ""
     #: The reasons why a downgrade must not cross certain versions, by version.
     irreversible_versions: dict[str, str] = field(default_factory=dict)
     #: The node's labels, for templates. None: not known, so those of the files in force stay.
@@ -270,9 +270,11 @@ class Update:
         return is_other or self.reinstalls or self.target.is_removal
 
     @property
-    def no_way_back(self) -> str:
+    def irreversible_reason(self) -> str:
         """Why it must not be taken back once it was applied; empty if it may."""
-        return "" if self.target.version == self.previous.version else self.target.no_way_back
+        return (
+            "" if self.target.version == self.previous.version else self.target.irreversible_reason
+        )
 
     @property
     def is_first_config(self) -> bool:

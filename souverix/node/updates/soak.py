@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from souverix.node.updates.comparison import why_no_way_back
+from souverix.node.updates.comparison import why_irreversible_reason
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import MAX_HISTORY, Measured, Target, Update
 from souverix.node.updates.states import State
@@ -71,7 +71,7 @@ class Watch:
 def is_replaced_by(soaking: Update, later: Update, measured: Measured | None) -> bool:
     """Whether a soak has nothing left to watch, now that a later update has reached its state."""
     if later.state is not State.COMMITTING:
-        is_for_good = later.state is State.STUCK and bool(later.no_way_back)
+        is_for_good = later.state is State.STUCK and bool(later.irreversible_reason)
         return is_for_good or later.state is State.SOAKING
     with_any_labels = replace(soaking.target, labels=None)
     is_in_force = soaking.changes_release or (measured and measured.fits(with_any_labels))
@@ -80,7 +80,11 @@ def is_replaced_by(soaking: Update, later: Update, measured: Measured | None) ->
 
 def with_way_back_of(soaking: Update, later: Update) -> Update:
     """Returns an update that replaces a soak. If it soaks with the same release, it goes back to what was proved."""
-    if later.state is not State.SOAKING or later.changes_release or why_no_way_back(soaking):
+    if (
+        later.state is not State.SOAKING
+        or later.changes_release
+        or why_irreversible_reason(soaking)
+    ):
         return later
     group = tuple(dict.fromkeys((*soaking.target.group, *later.target.group)))
     return replace(

@@ -135,7 +135,7 @@ def _prove(question: Question, target: Target, release: Release, pins: Pins) -> 
     for signer, stated in sorted(statements, key=lambda each: -each[1].counter):
         if (stated.component, stated.version) != (component, target.version):
             reason = reason or f"{signer} has signed it as {stated.component} {stated.version}"
-        elif has_run or max(stated.counter, stated.back_from) >= question.highest_counter:
+        elif has_run or max(stated.counter, stated.rollback_from) >= question.highest_counter:
             return replace(unproved, grade=Grade.STATEMENT, signer=signer, counter=stated.counter)
         else:
             reason = (

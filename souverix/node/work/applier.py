@@ -25,7 +25,7 @@ from souverix.node.updates.records import RESTART, Target, Update
 from souverix.node.updates.states import State
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
-from souverix.node.work.payloads import held_bytes
+from souverix.node.work.payloads import stored_bytes
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.sent_secrets import SentSecrets
 from souverix.node.work.targets import targets_of
@@ -269,7 +269,7 @@ class Applier:
             if not current.is_empty:
                 self._components.set_target(name, Target())
             raise
-        if target != current or self._components.lacks_content(name, target):
+        if target != current or self._components.missing_content(name, target):
             target = await self._with_content(name, target)
         self._components.fetching.pop(name, None)
         if target != current:
@@ -337,7 +337,7 @@ class Applier:
         if target.release is None or not target.release.refusal:
             return target
         if self._components.fits(name, Target(version=target.version)):
-            return replace(target, version="", payload="", release=None, no_way_back="")
+            return replace(target, version="", payload="", release=None, irreversible_reason="")
         reason = f"version {target.version} is held back: {target.release.refusal}"
         refused = self._components.fetching.get(name)
         if refused is None or refused.target != target:
@@ -364,7 +364,7 @@ class Applier:
                 now_s = time.monotonic()
                 stalled_s, counted_s = stalled_s + (now_s - counted_s) * self._is_linked(), now_s
                 missing = self._components.missing_payloads(name, target)
-                reached = -len(missing), sum(held_bytes(each, directory) for each in missing)
+                reached = -len(missing), sum(stored_bytes(each, directory) for each in missing)
                 if reached > furthest:
                     furthest, pause_s, stalled_s, progress_s = reached, 0.5, 0.0, now_s
                 is_over = stalled_s > MAX_STALL_S or now_s - progress_s > MAX_OUTAGE_S

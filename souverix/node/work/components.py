@@ -147,7 +147,7 @@ class Components:
         persistent = target.standing if target.command else target
         return None if persistent is None or persistent.is_empty else persistent
 
-    def lacks_content(self, name: str, target: Target) -> bool:
+    def missing_content(self, name: str, target: Target) -> bool:
         """Whether a component may need the content of a target, and does not have it."""
         if not target.payload or not self.needs_content(name, target):
             return False

@@ -78,7 +78,7 @@ async def _fetch_as(path: Path, digest: str, source: Source, suffix: str = ".par
     return path
 
 
-def held_bytes(digest: str, directory: Path) -> int:
+def stored_bytes(digest: str, directory: Path) -> int:
     """Returns how much of an incomplete payload, and of a delta to it, is in a directory."""
     with suppress(OSError):
         return sum(status.st_size for _, status in stat_files(directory, f"{name_of(digest)}.*"))

@@ -52,8 +52,8 @@ def verification_message(verification: Verification) -> NodeVerification:
         highest_counter=verification.highest_counter,
     )
     if refusal is not None:
-        refused = message.refused
+        refused = message.rejected
         refused.version, refused.digest = refusal.version, refusal.payload
         refused.reason = refusal.reason
-        refused.refuse_time.CopyFrom(timestamp(refusal.time_us))
+        refused.reject_time.CopyFrom(timestamp(refusal.time_us))
     return message

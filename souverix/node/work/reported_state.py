@@ -58,7 +58,7 @@ _QUANTITIES: Mapping[str, _Quantity] = {
     "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, min_change=2, min_share=0.5),
     "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, min_share=0.5),
     "relay.nodes": _Quantity(lambda s: s.relay.nodes, min_share=0.1),
-    "relay.kept_reports": _Quantity(lambda s: s.relay.kept_reports, min_share=0.5),
+    "relay.buffered_reports": _Quantity(lambda s: s.relay.buffered_reports, min_share=0.5),
 }
 
 
@@ -71,7 +71,7 @@ def fingerprint_of(state: node_pb2.ActualState) -> str:
     for field in ("uptime", *_MIN_CHANGES):
         steady.runtime.ClearField(field)
     if steady.HasField("relay"):
-        for field in ("nodes", "kept_reports", "kept_bytes", "oldest_kept_time"):
+        for field in ("nodes", "buffered_reports", "buffered_bytes", "oldest_buffered_time"):
             steady.relay.ClearField(field)
     return json.dumps({
         "digest": hashlib.sha256(steady.SerializeToString(deterministic=True)).hexdigest(),

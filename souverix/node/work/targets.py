@@ -36,7 +36,7 @@ def targets_of(request: action_pb2.ResolvedConfig, command: str = "") -> dict[st
             payload=part.payload_digest,
             updater=part.updater,
             release=_release_in(part),
-            no_way_back=part.release.no_way_back[:MAX_REASON],
+            irreversible_reason=part.release.irreversible_reason[:MAX_REASON],
             irreversible_versions={
                 version: reason[:MAX_REASON]
                 for version, reason in part.irreversible_versions.items()
@@ -88,5 +88,5 @@ def _release_in(part: action_pb2.ResolvedComponent) -> Release | None:
         platform_list=release.platform_list,
         signatures=tuple(base64.b64encode(document).decode() for document in release.signatures),
         content_required=release.content_required,
-        refusal=release.refusal,
+        refusal=release.rejection,
     )

@@ -70,8 +70,10 @@ class UpcomingContent:
             await first_set(stop, self._interrupted, timeout_s=wait_s)
 
     def _is_busy(self) -> bool:
-        lacks_content = any(each.state not in FINAL for each in self._components.fetching.values())
-        return lacks_content or self._is_working()
+        missing_content = any(
+            each.state not in FINAL for each in self._components.fetching.values()
+        )
+        return missing_content or self._is_working()
 
     async def _fetch_all(self) -> None:
         components = self._components
@@ -79,7 +81,7 @@ class UpcomingContent:
             if self._is_busy():
                 self._interrupted.set()
                 return
-            if components.lacks_content(name, target):
+            if components.missing_content(name, target):
                 components.remove_old_payloads(name, target)
                 for digest in components.missing_payloads(name, target):
                     await self._fetch(digest, components.payloads(name))

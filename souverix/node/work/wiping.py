@@ -172,7 +172,7 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
     async def purge_applications() -> None:
         if not settings.applications.updaters:
             return
-        if not settings.updates_by_service:
+        if not settings.use_updater_service:
             await asyncio.to_thread(purge_all, Declared(applications=settings.applications))
         elif left := settings.applications.added():
             raise OSError(f"the updating service has not purged {', '.join(left)} yet")

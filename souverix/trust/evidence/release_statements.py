@@ -32,7 +32,7 @@ class ReleaseStatement:
     #: Higher with each release of the component.
     counter: Annotated[int, at_least(1, MAX_COUNTER)]
     #: The permission to go back: nodes whose highest counter is at most this may install the release. 0: none.
-    back_from: Annotated[int, at_least(0, MAX_COUNTER)] = 0
+    rollback_from: Annotated[int, at_least(0, MAX_COUNTER)] = 0
 
 
 def read_release_statement(statement: Statement) -> ReleaseStatement:

@@ -70,13 +70,13 @@ def form_token(page: httpx.Response) -> str:
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
     directory = tmp_path_factory.mktemp("federation")
-    people_address, port = f"127.0.0.1:{free_port(taken=())}", free_port(taken=())
+    user_address, port = f"127.0.0.1:{free_port(taken=())}", free_port(taken=())
     url = f"https://127.0.0.1:{port}"
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     federation = LocalFederation(directory, plans)
     with OidcProvider(f"{url}/signed-in", PEOPLE) as provider, federation:
         config = federation.config_path(TOP)
-        listen = f'[listen]\npeople_address = "{people_address}"'
+        listen = f'[listen]\nuser_address = "{user_address}"'
         config.write_text(
             config.read_text().replace("[listen]", listen)
             + f'[access.oidc]\nname = "corp"\nissuer = "{provider.issuer}"\n'
@@ -102,7 +102,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         settings.write_text(
             f'public_url = "{url}"\nlisten = "127.0.0.1:{port}"\n'
             f'[tls]\ncertificate = "{identity}"\nkey = "{identity}"\n'
-            f'[controller]\naddresses = ["{people_address}"]\nca = "{roots}"\n'
+            f'[controller]\naddresses = ["{user_address}"]\nca = "{roots}"\n'
             f'[sign_in]\nissuer = "{provider.issuer}"\nclient_id = "{CLIENT}"\n'
             f'client_secret_file = "{secret}"\nscopes = ["profile", "offline_access"]\n'
         )

@@ -37,6 +37,6 @@ async def test_a_byte_changed_in_etcd_is_found(
         request = audit_pb2.VerifyAuditRequest()
         steps = [step async for step in top.api.verify_audit(request, as_caller())]
 
-        faults = {s.stream.stream.lane: s.stream.fault for s in steps if s.stream.fault}
+        faults = {s.stream.stream.lane: s.stream.error for s in steps if s.stream.error}
         assert set(faults) == {stream_pb2.LANE_AUDIT, stream_pb2.LANE_UNSPECIFIED}
-        assert steps[-1].summary.faulty_streams == 2
+        assert steps[-1].summary.corrupt_streams == 2

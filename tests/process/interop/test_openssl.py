@@ -69,7 +69,7 @@ def test_an_authority_without_leave_to_delegate_has_none_below_it(
     presented = (issued(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
     with pytest.raises(CertificateRefused) as refused:
         verify_chain(presented, certificate_tree.root.certificates, at)
-    assert refused.value.reason is Reason.OUT_OF_REACH
+    assert refused.value.reason is Reason.OUT_OF_SCOPE
     assert not openssl_verifies(tmp_path, certificate_tree, presented)
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.work.payloads import DeltaFetcher, held_bytes
+from souverix.node.work.payloads import DeltaFetcher, stored_bytes
 from souverix.payloads import delta_codec
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.errors import PayloadUnavailable
@@ -154,7 +154,7 @@ async def test_a_cut_loses_nothing_of_a_delta(root: Level, tmp_path: Path) -> No
     for _ in range(2):
         with pytest.raises(PayloadUnavailable):
             await node.fetch()
-    assert held_bytes(NEW_DIGEST, node.directory) == root.sent_bytes > 0
+    assert stored_bytes(NEW_DIGEST, node.directory) == root.sent_bytes > 0
     root.max_bytes = 2**40
     assert await node.fetch() == NEW
     assert root.sent_bytes < MAX_DELTA_BYTES

@@ -188,7 +188,7 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
         .commands[0]
         .name,
         "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
-        "rollout held": "jobs/recalibrate",
+        "rollout blocked": "jobs/recalibrate",
         "policy degraded": "policies/clocks",
         "secret restored": "policies/clocks",
         "zone patch obsolete": "policies/clocks",

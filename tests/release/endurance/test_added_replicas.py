@@ -128,7 +128,7 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(
     for name, digest in digests.items():
         ctl("get", "payload", digest, "--out", directory / f"{name}.fetched")
         assert (directory / f"{name}.fetched").read_bytes() == (directory / name).read_bytes()
-    assert "log-set-back" not in ctl("get", "attention").out
+    assert "log-rolled-back" not in ctl("get", "attention").out
 
     ctl("delete", "replica", "r1")
     assert re.findall(r"^r\d", ctl("get", "replicas").out, re.MULTILINE) == ["r2", "r3"]

@@ -93,7 +93,7 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
     first = CONTROLLERS["control-1"]
     (directory / "one.yml").write_text(inventory({"control-1": first}))
     run("ansible-playbook -i one.yml region.yml")
-    run("souverixctl pki issue user admin --authority fleet/region-a/ca --out admin")
+    run("souverixctl pki issue user admin --ca-dir fleet/region-a/ca --out admin")
     run(
         f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1"
     )

@@ -215,7 +215,7 @@ def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet
 
 def test_a_site_moves_below_another_region(fleet: Fleet) -> None:
     # The new root has made all links begin anew. The state of a link further down is unknown for some seconds then.
-    dry_run = "federation move zone-2 --below region-b --as zone-2b --dry-run"
+    dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)
     fleet.play("how-to/move-a-site.md")
     fleet.write_in("global", "zone-1", "zone-2b")

@@ -77,7 +77,7 @@ node = "{NODE}"
 controllers = ["{federation.address(TOP)}"]
 state_dir = "{self._state_dir}"
 tls = "{federation.enroll(TOP, Kind.NODE, NODE)}"
-updates_by_service = true
+use_updater_service = true
 """
         for component, check in checks.items():
             home = directory / component

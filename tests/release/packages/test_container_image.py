@@ -136,7 +136,7 @@ def test_a_pod_of_the_chart_serves_and_makes_backups_under_any_user_id(
     keys = machine.run(*where).strip()
     root_key = tomllib.loads(machine.run("cat", f"{keys}/global.toml"))["trust"]["root_public_key"]
     values = (
-        "replicas=1", "tlsSecret=", "authoritySecret=a", "backupStorage.size=1Gi", "metrics.enabled=true",
+        "replicas=1", "tlsSecret=", "caSecret=a", "backupStorage.size=1Gi", "metrics.enabled=true",
         "settings.log.kind=sqlite", f"settings.trust.root_public_key={root_key}",
     )  # fmt: skip
     helm = [str(find_program("helm")), "template", "x", f"{PACKAGING}/helm/souverix"]

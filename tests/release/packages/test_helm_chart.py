@@ -183,7 +183,7 @@ def secrets_in(manifest: str) -> list[str]:
     ("example", "setting", "said"),
     [
         ("edge-zone", "controller.replicas=2", "replicas need a common etcd"),
-        ("edge-zone", "controller.tlsSecret=x", "either controller.authoritySecret or"),
+        ("edge-zone", "controller.tlsSecret=x", "either controller.caSecret or"),
         (
             "region",
             "controller.sharedStorage.size=1Gi,controller.sharedStorage.accessMode=ReadWriteOnce",

@@ -86,7 +86,7 @@ mkdir /etc/systemd/system/souverix-controller@global.service.d
 printf '[Service]\nReadWritePaths=/var/lib/softhsm/tokens\n' > "$_/hsm.conf"
 hsm="module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=file:/etc/souverix/pin"
 souverix-controller init global --trust-domain fleet.example --host 127.0.0.1 --port "$0" --enrollment-port "$1" \
-    --admin alice --authority-key "pkcs11:token=fleet;object=global?$hsm" > alice.token
+    --admin alice --ca-key "pkcs11:token=fleet;object=global?$hsm" > alice.token
 souverixctl auth join --from-file alice.token
 
 mkdir tpm

@@ -110,10 +110,10 @@ def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None
 
 def test_a_controllers_unit_protects_its_keys_and_settings(tmp_path: Path) -> None:
     config = configured(tmp_path)
-    assert config.authority is not None
+    assert config.ca is not None
     assert config.tls is not None
     assert config.trust.signing_key is not None
-    named = (str(config.trust.signing_key.parent), config.authority.directory, config.tls.directory)
+    named = (str(config.trust.signing_key.parent), config.ca.directory, config.tls.directory)
     for read in map(Path, named):
         ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
         assert "Read-only file system" in ran.stderr

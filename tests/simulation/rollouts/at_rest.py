@@ -18,7 +18,7 @@ from tests.simulation.rollouts.model import (
     ROOT,
     VERSION,
     Values,
-    crosses_no_way_back,
+    crosses_irreversible_reason,
 )
 
 
@@ -80,7 +80,7 @@ class AtRest:
         ]
 
     def check_up_to_date(self) -> None:
-        """I19: only `noWayBack` keeps a node out of date."""
+        """I19: only `irreversibleReason` keeps a node out of date."""
         for twin, component, wanted in self._out_of_date():
             require(
                 self._is_guarded(twin, component, wanted),
@@ -170,6 +170,6 @@ class AtRest:
         component = twin.node.components[name]
         if VERSION not in wanted:
             return component.version_was_declared
-        return exists(self._state, ROOT, f"artifacts/{name}") and crosses_no_way_back(
+        return exists(self._state, ROOT, f"artifacts/{name}") and crosses_irreversible_reason(
             component.values, wanted
         )

@@ -30,7 +30,7 @@ from tests.simulation.rollouts.model import (
     ROOT,
     VERSION,
     Policy,
-    crosses_no_way_back,
+    crosses_irreversible_reason,
     values_of,
 )
 from tests.simulation.rollouts.nodes import Node
@@ -173,7 +173,7 @@ class Checks:
                 state = new.report.state_of(name)
                 running = {VERSION: 0} | values_of(state.version, state.configuration)
                 require(
-                    wanted == running or crosses_no_way_back(running, wanted),
+                    wanted == running or crosses_irreversible_reason(running, wanted),
                     "I18",
                     f"{node.name} is assigned {name} {wanted} without a slot",
                 )
@@ -291,9 +291,9 @@ class Checks:
             )
             if exists(state, ROOT, f"artifacts/{name}"):
                 require(
-                    not crosses_no_way_back(component.values, values),
+                    not crosses_irreversible_reason(component.values, values),
                     "I26",
-                    f"{described} despite noWayBack",
+                    f"{described} despite irreversibleReason",
                 )
 
     # Nodes.

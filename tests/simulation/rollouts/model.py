@@ -16,8 +16,8 @@ ROOT = "d0"
 COMPONENTS = ("db", "sip")
 VERSION = "version"
 
-#: All values are small numbers. This version has `noWayBack`.
-NO_WAY_BACK = 5
+#: All values are small numbers. This version has `irreversibleReason`.
+IRREVERSIBLE_REASON = 5
 #: With any of these values, a component fails after its soak time, is rolled back by the agent, or stays down.
 BAD_VALUES = FAILS_LATE, FALLS_BACK, CRASHES = 7, 8, 9
 
@@ -121,6 +121,6 @@ def component_spec(values: Values) -> node_pb2.ComponentSpec:
     )
 
 
-def crosses_no_way_back(running: Values, wanted: Values) -> bool:
+def crosses_irreversible_reason(running: Values, wanted: Values) -> bool:
     """Returns whether an update would be a downgrade across the irreversible version."""
-    return wanted.get(VERSION, NO_WAY_BACK) < NO_WAY_BACK <= running[VERSION]
+    return wanted.get(VERSION, IRREVERSIBLE_REASON) < IRREVERSIBLE_REASON <= running[VERSION]

@@ -23,8 +23,8 @@ from tests.simulation.rollouts.model import (
     CANARY,
     CRASHES,
     FALLS_BACK,
+    IRREVERSIBLE_REASON,
     MANAGED,
-    NO_WAY_BACK,
     ROOT,
     Policy,
     Spec,
@@ -38,8 +38,8 @@ TAGS = ((), ("x",), ("x",), ("y",), ("x", "y"))
 #: The value that replaces bad ones.
 FIXED = 6
 
-#: The share of fleets with drift correction, with `noWayBack`, with required approvals, and with a job.
-WITH_CORRECTION, WITH_NO_WAY_BACK, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
+#: The share of fleets with drift correction, with `irreversibleReason`, with required approvals, and with a job.
+WITH_CORRECTION, WITH_IRREVERSIBLE_REASON, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
 
 #: How many rounds of fixes a fleet may need. A fix can uncover another policy's bad value, which stops it again.
 MAX_REPAIRS = 6
@@ -56,7 +56,7 @@ class RandomHistory:
         # Most faults happen at the contested domains.
         with_nodes = [*fleet.contested, *self._world.chance.sample(fleet.controllers, 2)]
         self._domains = [each.domain for each in with_nodes]
-        self._good_values = (1, 2, 3, 4, NO_WAY_BACK, FIXED)
+        self._good_values = (1, 2, 3, 4, IRREVERSIBLE_REASON, FIXED)
         self._values = self._good_values + self._pick(((), (FALLS_BACK,), (*BAD_VALUES, CRASHES)))
         others = (
             Policy(ROOT, "trial"),
@@ -74,7 +74,7 @@ class RandomHistory:
         world, users = self._world, self._users
         if world.happens(WITH_CORRECTION):
             world.after(200, users.correct_drift)
-        if world.happens(WITH_NO_WAY_BACK):
+        if world.happens(WITH_IRREVERSIBLE_REASON):
             world.after(200, users.publish_irreversible_releases)
         if world.happens(WITH_JOB):
             world.after(

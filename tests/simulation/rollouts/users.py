@@ -38,8 +38,8 @@ from souverix.v1 import artifact_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2,
 from tests.simulation.rollouts.model import (
     CANARY,
     COMPONENTS,
+    IRREVERSIBLE_REASON,
     MANAGED,
-    NO_WAY_BACK,
     ROOT,
     Edit,
     Policy,
@@ -113,15 +113,15 @@ class Users:
         self._rollouts.settle()
 
     def publish_irreversible_releases(self) -> None:
-        """Creates the artifacts that mark version `NO_WAY_BACK` of each component."""
+        """Creates the artifacts that mark version `IRREVERSIBLE_REASON` of each component."""
 
         def write(context: WriteContext) -> None:
             for index, name in enumerate(COMPONENTS):
                 spec = artifact_pb2.ArtifactSpec(
                     component=name,
-                    version=f"{NO_WAY_BACK}.0",
+                    version=f"{IRREVERSIBLE_REASON}.0",
                     digest=f"sha256:{index:064}",
-                    no_way_back="new schema",
+                    irreversible_reason="new schema",
                 )
                 context.write(
                     ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True)

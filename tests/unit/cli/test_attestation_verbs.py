@@ -24,10 +24,10 @@ def standing(
     entry = attestation_pb2.NodeAttestation(state=state, reason="R", measurements_digest=DIGEST)
     entry.registers.add(register="agent.program", value=DIGEST)
     if demand_s:
-        entry.demand_time.seconds = demand_s
+        entry.trigger_time.seconds = demand_s
     if state == supply_chain_pb2.INTEGRITY_STATE_FAILED:
         finding = entry.findings.add(
-            register="agent.program", reason=attestation_pb2.FINDING_REASON_NOT_AS_PINNED
+            register="agent.program", reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH
         )
         finding.parts.add(name="souverix/node/link/link.py", digest=DIGEST)
     attestation = attestation_pb2.Attestation(name="nodes/n1", domain="z", attestation=entry)
@@ -45,7 +45,7 @@ async def test_a_failed_node_is_shown_with_what_it_measured(
     for told in (
         "FAILED",
         "agent.program",
-        "NOT_AS_PINNED",
+        "BASELINE_MISMATCH",
         "souverix/node/link/link.py",
         "never verified",
     ):
@@ -81,7 +81,7 @@ async def test_a_demand_waits_for_the_verdict_that_answers_it(
     code: ExitCode,
 ) -> None:
     reply = attestation_pb2.AttestNodeResponse(receipt=RECEIPT)
-    reply.demand_time.seconds = DEMANDED_S
+    reply.trigger_time.seconds = DEMANDED_S
     controller.on(attestation_pb2.AttestNodeRequest, reply)
     controller.on(attestation_pb2.GetAttestationRequest, standing(state, demand_s))
     ran = await ctl(
@@ -130,7 +130,7 @@ async def test_a_policy_is_put_together_from_options(
     assert spec.on_failure == attestation_pb2.FAILURE_ACTION_QUARANTINE
 
 
-@pytest.mark.parametrize("given", [(), ("--pin", "r", "--nothing-expected"), ("--allow", "kernel")])
+@pytest.mark.parametrize("given", [(), ("--pin", "r", "--empty-policy"), ("--allow", "kernel")])
 async def test_a_policy_that_says_nothing_clear_is_not_sent(
     serve: Serve, controller: ScriptedController, given: tuple[str, ...]
 ) -> None:

@@ -101,7 +101,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     serve: Serve, controller: ScriptedController
 ) -> None:
     forecast = command_pb2.TargetForecast(
-        domain="a1", ready_count=228, held_count=2, waiting_count=9, isolated_count=1
+        domain="a1", ready_count=228, blocked_count=2, waiting_count=9, isolated_count=1
     )
     reply = command_pb2.IssueCommandResponse(command=issued(240), forecasts=[forecast])
     controller.on(command_pb2.IssueCommandRequest, reply)

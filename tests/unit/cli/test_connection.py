@@ -139,7 +139,7 @@ async def test_an_outcome_is_called_unknown_only_where_it_is(
         (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT", "remove --current"),
         (grpc.StatusCode.UNAVAILABLE, "LINK_DOWN", "when the link is up again"),
         (grpc.StatusCode.UNAVAILABLE, "LOG_UNAVAILABLE", "repeat later"),
-        (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_REACH", "that domain's own controller"),
+        (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE", "that domain's own controller"),
     ],
 )
 async def test_who_was_answered_is_not_sent_to_look_for_a_controller(

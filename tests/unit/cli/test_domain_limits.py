@@ -21,20 +21,28 @@ async def test_domains_get_and_lose_limits_for_children_and_kept_data(
     address = await serve(controller)
     await ctl(
         "set", "domain", "a", "--child-limit", "a1 events=1000 bytes=2MiB", "--child-limit", "* blobs=1GB",
-        "--keep-data", "blobs", "--keep-data", "payloads", "--server", address,
+        "--restrict-data", "blobs", "--restrict-data", "payloads", "--server", address,
     )  # fmt: skip
     await ctl(
-        "set", "domain", "a", "--child-limit", "none", "--keep-data", "none", "--server", address
+        "set",
+        "domain",
+        "a",
+        "--child-limit",
+        "none",
+        "--restrict-data",
+        "none",
+        "--server",
+        address,
     )
     declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
     assert list(declared.domain.spec.child_limits) == [
         ChildLimit(domain="a1", events_per_day=1000, event_bytes_per_day=2 * 1024**2),
         ChildLimit(blob_bytes_per_day=10**9),
     ]
-    assert list(declared.domain.spec.kept_data) == [DATA_KIND_BLOBS, DATA_KIND_PAYLOADS]
+    assert list(declared.domain.spec.restricted_data) == [DATA_KIND_BLOBS, DATA_KIND_PAYLOADS]
     assert removed.domain.spec == domain_pb2.DomainSpec()
     for request in (declared, removed):
-        assert list(request.update_mask.paths) == ["spec.child_limits", "spec.kept_data"]
+        assert list(request.update_mask.paths) == ["spec.child_limits", "spec.restricted_data"]
     for wrong in ("a1", "a1 nodes=5", "a1 events=many"):
         refused = await ctl("set", "domain", "a", "--child-limit", wrong, "--server", address)
         assert refused.exit_code == ExitCode.USAGE

@@ -230,7 +230,7 @@ async def test_a_node_in_another_domain_is_not_moved(
     (change,) = json.loads(printed.out)["changes"]
     assert (change["action"], change["resource"]) == ("change", "node n1")
     assert change["fields"] == {"domain": {"before": "a2", "after": "a1"}}
-    assert "it is in a2, not in a1" in change["obstacle"]
+    assert "it is in a2, not in a1" in change["blocker"]
     ran = await ctl("apply", "-f", fleet, "--server", address)
     assert ran.exit_code == ExitCode.FAILED
     assert "souverixctl set placement n1 --domain a1" in ran.err

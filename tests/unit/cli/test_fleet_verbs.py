@@ -217,7 +217,7 @@ async def test_domains_get_and_lose_windows_freezes_and_demands(
     )  # fmt: skip
     declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
     [freeze] = declared.domain.spec.freezes
-    assert (format_time(freeze.begin_time), format_time(freeze.end_time), freeze.reason) == (
+    assert (format_time(freeze.start_time), format_time(freeze.end_time), freeze.reason) == (
         "2026-12-20T00:00:00Z",
         "2027-01-02T05:00:00Z",
         "winter holidays",

@@ -36,7 +36,7 @@ def known(controller: ScriptedController) -> ScriptedController:
         aspect="actual_state",
         principal="node:n1",
         controller="edge-a1-control",
-        standing=history_pb2.EVENT_STANDING_SUPERSEDED,
+        status=history_pb2.EVENT_STATUS_SUPERSEDED,
         unconfirmed=True,
     )
     event.document["reported_version"] = "1.4.6"

@@ -131,8 +131,8 @@ READING = audit_pb2.VerifyAuditResponse(
     ("steps", "exit_code", "said"),
     [
         ([READING, verdict(intact=True), summary(streams=1, events=7)], 0, "0 faulty"),
-        ([verdict(fault="hash at 3"), summary(streams=1, faulty_streams=1)], 8, "hash at 3"),
-        ([verdict(fault="hash at 3"), summary(streams=1)], 8, "hash at 3"),
+        ([verdict(error="hash at 3"), summary(streams=1, corrupt_streams=1)], 8, "hash at 3"),
+        ([verdict(error="hash at 3"), summary(streams=1)], 8, "hash at 3"),
         ([READING, verdict(intact=True)], 8, "without a summary"),
         ([summary()], 1, "nothing was verified"),
     ],
@@ -222,10 +222,10 @@ def script_federation(controller: ScriptedController) -> None:
                 limit_gib=2,
                 limit_used_share=0.04,
             ),
-            kept_history=[
-                controller_pb2.KeptHistory(reports_days=30, state_days=400),
-                controller_pb2.KeptHistory(domain="a1", hold=True),
-                controller_pb2.KeptHistory(domain="al", hold=True),
+            retained_history=[
+                controller_pb2.RetainedHistory(reports_days=30, state_days=400),
+                controller_pb2.RetainedHistory(domain="a1", hold=True),
+                controller_pb2.RetainedHistory(domain="al", hold=True),
             ],
         ),
     )

@@ -121,9 +121,9 @@ def test_a_counted_noun_agrees_with_its_number() -> None:
 
 def test_a_description_shows_what_remains_of_a_refused_backlog() -> None:
     twin = node("n1")
-    twin.return_incident.CopyFrom(
-        reconnect_pb2.ReturnIncident(
-            kind=reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED,
+    twin.reconnect_incident.CopyFrom(
+        reconnect_pb2.ReconnectIncident(
+            kind=reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED,
             reason="CHAIN_BROKEN",
             relay="relay-1",
             backlog=reconnect_pb2.BacklogEvidence(
@@ -133,7 +133,7 @@ def test_a_description_shows_what_remains_of_a_refused_backlog() -> None:
     )
     lines = [line.strip() for line in describe(twin)]
     for line in (
-        "kind: BACKLOG_REFUSED",
+        "kind: BACKLOG_REJECTED",
         "reason: CHAIN_BROKEN",
         "relay: relay-1",
         "run: r1",

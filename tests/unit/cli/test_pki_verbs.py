@@ -18,15 +18,15 @@ async def ceremony() -> None:
     await pki(
         "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root"
     )
-    above = ("--authority", "root", "--passphrase-file", "secret")
+    above = ("--ca-dir", "root", "--passphrase-file", "secret")
     await pki("issue-ca", "global", *above, "--out", "ca-global")
-    await pki("issue-ca", "region-a", "--authority", "ca-global", "--out", "ca-region-a")
+    await pki("issue-ca", "region-a", "--ca-dir", "ca-global", "--out", "ca-region-a")
 
 
 async def test_from_the_root_to_a_controller(at: Path) -> None:
     await ceremony()
     await pki(
-        *("issue", "controller", "region-a-control", "--authority", "ca-region-a"),
+        *("issue", "controller", "region-a-control", "--ca-dir", "ca-region-a"),
         *("--ip", "127.0.0.1", "--out", "tls"),
     )
     credentials = TrustFiles.in_directory(at / "tls").read()
@@ -43,9 +43,9 @@ async def test_from_the_root_to_a_controller(at: Path) -> None:
 
 async def test_a_key_need_not_travel(at: Path) -> None:
     await ceremony()
-    await pki("request", "--authority-key", "--out", "ca-zone")
+    await pki("request", "--ca-key", "--out", "ca-zone")
     await pki(
-        *("issue-ca", "edge-zone-a1", "--authority", "ca-region-a", "--no-delegate"),
+        *("issue-ca", "edge-zone-a1", "--ca-dir", "ca-region-a", "--no-delegate"),
         *("--csr", "ca-zone/request.csr", "--out", "for-zone"),
     )
     assert not (at / "for-zone" / "ca-key.pem").exists()
@@ -53,8 +53,8 @@ async def test_a_key_need_not_travel(at: Path) -> None:
         (at / "for-zone" / name).rename(at / "ca-zone" / name)
     await pki("request", "--out", "gw")
     await pki(
-        *("issue", "node", "gw-7", "--authority", "ca-zone"),
-        *("--csr", "gw/request.csr", "--life", "2h", "--out", "gw"),
+        *("issue", "node", "gw-7", "--ca-dir", "ca-zone"),
+        *("--csr", "gw/request.csr", "--lifetime", "2h", "--out", "gw"),
     )
     files = TrustFiles(at / "gw/chain.pem", at / "gw/key.pem", at / "gw/roots.pem")
     assert files.read().path == ("global", "region-a", "edge-zone-a1")
@@ -63,13 +63,13 @@ async def test_a_key_need_not_travel(at: Path) -> None:
 
 async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
     await ceremony()
-    issue = ("issue", "user", "alice", "--authority", "ca-region-a", "--out", "alice")
+    issue = ("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki(*issue)
     before = (at / "alice/identity.pem").read_bytes()
     for arguments in (
         issue,
         ("init", "--trust-domain", "x.example", "--passphrase-file", "secret", "--out", "root"),
-        ("issue-ca", "region-b", "--authority", "ca-global", "--out", "ca-region-a"),
+        ("issue-ca", "region-b", "--ca-dir", "ca-global", "--out", "ca-region-a"),
     ):
         ran = await ctl("pki", *arguments)
         assert ran.exit_code == ExitCode.CONFLICT
@@ -82,20 +82,20 @@ async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
 async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_new(at: Path) -> None:
     await ceremony()
     old = (at / "root/roots.pem").read_bytes()
-    await pki("issue", "user", "alice", "--authority", "ca-region-a", "--out", "alice")
+    await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     assert (at / "alice/roots.pem").read_bytes() == old
     for name in ("root", "ca-global", "ca-region-a"):
         (at / name).rename(at / f"old-{name}")
     await ceremony()
     new = (at / "root/roots.pem").read_bytes()
-    issue = ("issue", "user", "alice", "--authority", "ca-region-a", "--out", "alice", "--replace")
+    issue = ("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice", "--replace")
     for _ in range(2):
         await pki(*issue)
         assert (at / "alice/roots.pem").read_bytes() == old + new
     assert "valid now" in (await pki("inspect", "alice")).err
     # A newcomer trusts what its authority's directory does.
     (at / "ca-region-a/roots.pem").write_bytes(new + old)
-    await pki("issue", "user", "bob", "--authority", "ca-region-a", "--out", "bob")
+    await pki("issue", "user", "bob", "--ca-dir", "ca-region-a", "--out", "bob")
     assert (at / "bob/roots.pem").read_bytes() == new + old
 
 
@@ -103,20 +103,20 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
     ("arguments", "said"),
     [
         (
-            ("issue", "user", "al ice", "--authority", "ca-region-a", "--out", "new"),
+            ("issue", "user", "al ice", "--ca-dir", "ca-region-a", "--out", "new"),
             "is not a name",
         ),
-        (("issue", "user", "a", "--authority", "missing", "--out", "new"), "cannot be read"),
+        (("issue", "user", "a", "--ca-dir", "missing", "--out", "new"), "cannot be read"),
         (
-            ("issue", "user", "a", "--authority", "ca-region-a", "--ip", "::1", "--out", "new"),
+            ("issue", "user", "a", "--ca-dir", "ca-region-a", "--ip", "::1", "--out", "new"),
             "serves nobody",
         ),
         (
-            ("issue-ca", "global", "--authority", "ca-region-a", "--out", "new"),
+            ("issue-ca", "global", "--ca-dir", "ca-region-a", "--out", "new"),
             "not below it",
         ),
         (
-            ("issue-ca", "x", "--authority", "root", "--passphrase-file", "no", "--out", "new"),
+            ("issue-ca", "x", "--ca-dir", "root", "--passphrase-file", "no", "--out", "new"),
             "No such file",
         ),
         (
@@ -144,7 +144,7 @@ async def test_a_wrong_passphrase_opens_nothing(at: Path) -> None:
     await ceremony()
     (at / "guess").write_text("another passphrase")
     ran = await ctl(
-        *("pki", "issue-ca", "region-b", "--authority", "root"),
+        *("pki", "issue-ca", "region-b", "--ca-dir", "root"),
         *("--passphrase-file", "guess", "--out", "new"),
     )
     assert ran.exit_code == ExitCode.USAGE
@@ -153,7 +153,7 @@ async def test_a_wrong_passphrase_opens_nothing(at: Path) -> None:
 
 async def test_a_chain_that_is_not_good_ends_with_its_own_code(at: Path) -> None:
     await ceremony()
-    await pki("issue", "user", "alice", "--authority", "ca-region-a", "--out", "alice")
+    await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki(
         "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "other"
     )

@@ -129,7 +129,7 @@ async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> No
 
     with pytest.raises(Refused) as refused:
         await asyncio.to_thread(send)
-    assert refused.value.reason == "RENEWAL_PROOF_WRONG"
+    assert refused.value.reason == "RENEWAL_PROOF_INVALID"
 
 
 async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrolling) -> None:

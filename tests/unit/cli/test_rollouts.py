@@ -179,8 +179,8 @@ async def test_a_plan_names_vulnerabilities_and_the_age_of_the_feeds(
         component="web", from_version="1", to_version="2", nodes=3
     )
     change.feed_time.FromJsonString("2026-01-02T03:00:00Z")
-    change.fixes.count = 4
-    change.fixes.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
+    change.fixed.count = 4
+    change.fixed.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
     controller.on(policy_pb2.PreviewPolicyRequest, plan)
     ran = await ctl("create", "policy", "a/r", "--dry-run", "--server", await serve(controller))
     assert "web from 1 to 2 on 3 nodes, by advisories up to 2026-01-02:" in ran.out

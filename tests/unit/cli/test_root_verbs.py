@@ -1,4 +1,4 @@
-"""`pki root succeed`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
+"""`pki root rotate`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer
 
 async def succession(old: int, new: int, out: str, *options: str) -> Ran:
     return await ctl(
-        "pki", "root", "succeed", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
+        "pki", "root", "rotate", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
         "--new-key", f"root-{new}.pem", "--out", out, *options,
     )  # fmt: skip
 

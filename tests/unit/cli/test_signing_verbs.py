@@ -45,7 +45,7 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
     (here / "key").write_bytes(pem)
     (here / "phrase").write_text("a passphrase\n")
     ran = await ctl(
-        *(*STATEMENT, "--counter", "7", "--back-from", "9", "--platform", "arm64/m1=app.tar"),
+        *(*STATEMENT, "--counter", "7", "--rollback-from", "9", "--platform", "arm64/m1=app.tar"),
         *("--signing-key", "key", "--passphrase-file", "phrase", "--out", "out"),
     )
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -53,7 +53,7 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
     statement = read_statement(envelope)
     stated = read_release_statement(statement)
     assert signed_by(envelope, key.public_key())
-    assert (stated.component, stated.version, stated.counter, stated.back_from) == (
+    assert (stated.component, stated.version, stated.counter, stated.rollback_from) == (
         "app",
         "2",
         7,
@@ -69,7 +69,7 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
         ((), "the content is missing"),
         (("--digest", "sha256:1"), "is no digest"),
         (("--platform", "arm64"), "ARCH[/MODEL]=FILE"),
-        (("--digest", DIGEST, "--back-from", "7"), "is not above the counter"),
+        (("--digest", DIGEST, "--rollback-from", "7"), "is not above the counter"),
         (("--digest", DIGEST), "is no private key"),
     ],
 )
@@ -88,7 +88,7 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
 
     async def sign(signer: Signer, file: str = "2") -> Ran:
         key = ("--signing-key", signer.key_file(here), "--out", "out")
-        return await ctl("pki", "pins", "sign", file, "--follows", "1", *key)
+        return await ctl("pki", "pins", "sign", file, "--previous", "1", *key)
 
     assert "generation = 2" in (await sign(alice, "1")).err
     assert "not the key of a signer with signs_pins" in (await sign(vendor)).err

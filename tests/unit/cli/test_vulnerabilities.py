@@ -27,8 +27,8 @@ async def test_an_empty_list_says_what_was_not_checked(
 ) -> None:
     reply = api.ListNodeVulnerabilitiesResponse(coverage=api.AdvisoryCoverage(nodes=1))
     reply.coverage.gaps.add(reason="no feed for Go", nodes=1)
-    reply.coverage.feeds.add(ecosystem="PyPI", old=True)
-    reply.coverage.feeds.add(ecosystem="npm", old=True).content_time.FromSeconds(
+    reply.coverage.feeds.add(ecosystem="PyPI", stale=True)
+    reply.coverage.feeds.add(ecosystem="npm", stale=True).content_time.FromSeconds(
         int(time.time() - 30.01 * 86400)
     )
     controller.on(api.ListNodeVulnerabilitiesRequest, reply)

@@ -56,7 +56,7 @@ ODD = {
 
 #: What nodes report, and what their controllers write about them.
 ASPECTS = (
-    "actual_state", "inventory", "local_event", "link_state", "lifecycle", "agent_key", "return_incident",
+    "actual_state", "inventory", "local_event", "link_state", "lifecycle", "agent_key", "reconnect_incident",
     "dropped_reports", "attestation", "trust_chain",
 )  # fmt: skip
 

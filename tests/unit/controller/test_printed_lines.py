@@ -59,10 +59,10 @@ async def trouble(operated: Operated) -> None:
         "nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0"))
     )
     await operated.done("set", "desired-state", "old", "--version", "app=2.0.0")
-    incident = reconnect_pb2.ReturnIncident(
+    incident = reconnect_pb2.ReconnectIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
     )
-    await operated.write("nodes/forged", "return_incident", incident)
+    await operated.write("nodes/forged", "reconnect_incident", incident)
     ping = await operated.run("command", "ping", "old", "-o", "json")
     command_id = json.loads(ping.out)["command"]["id"]
     failed = command_pb2.Delivery(

@@ -186,7 +186,7 @@ def test_writer_reaches_its_own_subtree_only(
 ) -> None:
     root.declare("region-b", ROOT)
     region.write_policy(domain, "v1")
-    assert Judge(root).run(last_run(region)) == refused("OUT_OF_REACH")
+    assert Judge(root).run(last_run(region)) == refused("OUT_OF_SCOPE")
 
 
 def test_grant_of_a_foreign_domain_takes_nothing_from_a_controller(
@@ -209,7 +209,7 @@ def test_grant_of_a_foreign_domain_takes_nothing_from_a_controller(
     region.write_policy("region-a", "v1")
     assert Judge(root).run(last_run(region)) == ""
     namesake.write_policy("region-a", "v1")
-    assert Judge(root).run(last_run(namesake)) == refused("OUT_OF_REACH")
+    assert Judge(root).run(last_run(namesake)) == refused("OUT_OF_SCOPE")
     namesake.write_policy("cell-b", "v1")
     assert Judge(root).run(last_run(namesake)) == ""
 

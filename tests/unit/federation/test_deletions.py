@@ -33,7 +33,7 @@ DELETABLE = {
     "DeleteArtifact": ("artifacts/a", ("artifact",)),
     "DeleteDomain": (f"domains/{ZONE}", ("domain_spec", "supply_policy", "attestation_policy")),
     "DeleteEndorsementKey": ("endorsement-keys/e", ("endorsement_key",)),
-    "DeleteTpmMaker": ("tpm-makers/m", ("tpm_maker",)),
+    "DeleteTpmManufacturer": ("tpm-manufacturers/m", ("tpm_manufacturer",)),
     "DeleteExemption": ("exemptions/e", ("exemption",)),
     "DeleteVexDocument": ("vex-documents/v", ("vex_document",)),
     "DeleteNode": (
@@ -210,7 +210,8 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
         winner = controller.state.winner(existence)
         assert winner is not None
         assert winner.body().exists == (
-            change_wins and key.aspect not in ("role_binding", "endorsement_key", "tpm_maker")
+            change_wins
+            and key.aspect not in ("role_binding", "endorsement_key", "tpm_manufacturer")
         )
 
 

@@ -230,7 +230,7 @@ def test_quarantine_of_a_stream_leaves_the_others_alone(
     root.receive_from(region)
 
     bad = root.state.streams[StreamId(ROOT, region.identity.origin, Lane.CONTROL)]
-    assert (bad.quarantine_reason, bad.received, bad.applied) == ("OUT_OF_REACH", 1, 0)
+    assert (bad.quarantine_reason, bad.received, bad.applied) == ("OUT_OF_SCOPE", 1, 0)
     assert len(bad.waiting) == 1
     assert root.state.winner(Key(ROOT, "policies/p1", aspects.POLICY)) is None
     assert root.state.winner(POLICY) is not None

@@ -375,14 +375,14 @@ def test_runs_in_another_order_are_refused(tree: Tree) -> None:
         runs[places[0]].CopyFrom(runs[places[1]])
         runs[places[1]].CopyFrom(one)
 
-    assert tree.refusal(with_runs_changed(tree, swap)) is Reason.NOT_AS_DECLARED
+    assert tree.refusal(with_runs_changed(tree, swap)) is Reason.MANIFEST_MISMATCH
 
 
 def test_an_entry_left_out_in_the_midst_is_refused(tree: Tree) -> None:
     def leave_out(places: list[int], runs: Any) -> None:
         del runs[places[1]]
 
-    assert tree.refusal(with_runs_changed(tree, leave_out)) is Reason.NOT_AS_DECLARED
+    assert tree.refusal(with_runs_changed(tree, leave_out)) is Reason.MANIFEST_MISMATCH
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
@@ -397,4 +397,4 @@ def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     forged = resealed(run, tree.zone.signer)
     report = tree.verified(tree.export([*tree.runs(), forged]))
     found = stream_in(report, stream)
-    assert (found.status, found.reason) == (ProofStatus.BROKEN, "OUT_OF_REACH")
+    assert (found.status, found.reason) == (ProofStatus.BROKEN, "OUT_OF_SCOPE")

@@ -165,7 +165,7 @@ def test_a_compressed_bomb_is_not_unpacked(export: Export, data: bytes) -> None:
     manifest.segments[0].content_size = MAX_CONTENT_BYTES
     again = export.signed_again(data, manifest)
     hostile = again[: len(again) - len(segments_of(again))] + bomb
-    assert reason_of(export, hostile) is Reason.NOT_AS_DECLARED
+    assert reason_of(export, hostile) is Reason.MANIFEST_MISMATCH
 
 
 def test_a_range_named_twice_or_backwards_is_refused(export: Export, data: bytes) -> None:
@@ -180,13 +180,13 @@ def test_a_range_named_twice_or_backwards_is_refused(export: Export, data: bytes
 def test_runs_beside_the_declared_ranges_are_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.NOT_AS_DECLARED
+    assert reason_of(export, export.signed_again(data, manifest)) is Reason.MANIFEST_MISMATCH
 
 
 def test_a_range_that_is_not_reached_is_refused(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].last_sequence += 1
-    assert reason_of(export, export.signed_again(data, manifest)) is Reason.NOT_AS_DECLARED
+    assert reason_of(export, export.signed_again(data, manifest)) is Reason.MANIFEST_MISMATCH
 
 
 def test_a_head_that_is_not_the_one_declared_is_refused(export: Export, data: bytes) -> None:
@@ -207,7 +207,7 @@ def test_a_run_left_out_by_the_exporter_is_missed(export: Export, data: bytes) -
     def change(content: bundle_pb2.Content) -> None:
         del content.runs[-2]
 
-    assert reason_of(export, with_content(export, data, change)) is Reason.NOT_AS_DECLARED
+    assert reason_of(export, with_content(export, data, change)) is Reason.MANIFEST_MISMATCH
 
 
 def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: bytes) -> None:
@@ -233,7 +233,7 @@ def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: byt
         with_content(export, manifest(9), alone),
         with_content(export, manifest(10, 1), alone),
     ):
-        assert reason_of(export, hostile) is Reason.NOT_AS_DECLARED
+        assert reason_of(export, hostile) is Reason.MANIFEST_MISMATCH
 
 
 def test_an_encrypted_file_needs_the_key_it_was_made_for(export: Export) -> None:

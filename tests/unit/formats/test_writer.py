@@ -64,10 +64,10 @@ def test_volumes_keep_to_their_size_and_hold_the_whole_between_them(tmp_path: Pa
 
 
 def test_a_payload_continues_in_the_next_volume(tmp_path: Path) -> None:
-    export, data, piece_bytes = Export(tmp_path), random.randbytes(6_000_000), 500_000
+    export, data, chunk_bytes = Export(tmp_path), random.randbytes(6_000_000), 500_000
     writer = BundleWriter(tmp_path, export.head(), export.region.signer, MIN_VOLUME_BYTES)
-    for at in range(0, len(data), piece_bytes):
-        writer.put_payload("sha256:1", len(data), at, data[at : at + piece_bytes])
+    for at in range(0, len(data), chunk_bytes):
+        writer.put_payload("sha256:1", len(data), at, data[at : at + chunk_bytes])
     for run in export.runs:
         writer.put_run(run)
     found, runs = b"", list[event_pb2.Run]()

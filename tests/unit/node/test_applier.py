@@ -228,7 +228,7 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
     node.components.set_target("gateway", Target(version="1"))
     refused = configuring({"a": 1}, "gateway")
     refused.components["gateway"].target_version = "2"
-    refused.components["gateway"].release.refusal = "it is for arm64"
+    refused.components["gateway"].release.rejection = "it is for arm64"
     with pytest.raises(UpdateFailed, match="version 2 is held back: it is for arm64"):
         await node.applier.apply(refused, "c1")
     async with node.running():

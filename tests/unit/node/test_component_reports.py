@@ -99,15 +99,15 @@ def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path
 def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measured(version="1"))
     digest = "a" * 64
-    assert not known.lacks_content("gateway", Target(version="1", payload=f"sha256:{digest}"))
+    assert not known.missing_content("gateway", Target(version="1", payload=f"sha256:{digest}"))
     wanted = Target(version="2", payload=f"sha256:{digest}")
-    assert known.lacks_content("gateway", wanted)
+    assert known.missing_content("gateway", wanted)
     known.payloads("gateway").mkdir()
     (known.payloads("gateway") / digest).write_text("two")
-    assert not known.lacks_content("gateway", wanted)
+    assert not known.missing_content("gateway", wanted)
     (known.payloads("gateway") / digest).unlink()
     (tmp_path / "components/gateway/record.json").write_text("{")
-    assert known.lacks_content("gateway", wanted), "it is not known what is there"
+    assert known.missing_content("gateway", wanted), "it is not known what is there"
 
 
 async def test_an_attestation_waits_for_the_first_inspection(

@@ -133,11 +133,11 @@ def test_hardware_comes_from_dmi_or_the_device_tree(root: Path) -> None:
     board = LinuxHost(root).hardware()
     assert board is not None
     assert (board.model, board.serial) == ("Board 4", "0001")
-    write(root, "sys/class/dmi/id/sys_vendor", "Maker\n")
+    write(root, "sys/class/dmi/id/sys_vendor", "Manufacturer\n")
     write(root, "sys/class/dmi/id/product_name", "Box\n")
     box = LinuxHost(root).hardware()
     assert box is not None
-    assert (box.manufacturer, box.model) == ("Maker", "Box")
+    assert (box.manufacturer, box.model) == ("Manufacturer", "Box")
 
 
 def test_packages_of_a_status_file_with_odd_bytes(root: Path) -> None:

@@ -29,7 +29,7 @@ def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path)
 
     def warnings(by_service: bool = False) -> str:
         found = warnings_about_pins(
-            tmp_path / "node.toml", replace(settings, updates_by_service=by_service)
+            tmp_path / "node.toml", replace(settings, use_updater_service=by_service)
         )
         return "; ".join(each.message for each in found)
 

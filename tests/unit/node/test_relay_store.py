@@ -55,14 +55,14 @@ def test_a_batch_stands_for_an_earlier_one_unless_it_ends_before_it(store: Relay
     assert held(store) == [b"report 1", b"report 2", b"report 3"]
     store.store_batches([kept(2, 4)])
     assert held(store) == [b"report 2", b"report 3", b"report 4"]
-    assert store.kept_reports == 3
+    assert store.buffered_reports == 3
 
 
 def test_what_is_kept_outlives_the_relay(tmp_path: Path, store: RelayStore) -> None:
     store.store_batches([kept(1), kept(1, 2, node="n2", time_us=1)])
     again = open_store(tmp_path)
     assert again.source == store.source
-    assert (again.kept_reports, again.kept_bytes) == (3, store.kept_bytes)
+    assert (again.buffered_reports, again.buffered_bytes) == (3, store.buffered_bytes)
     assert again.stored_batches() == [("n2", "s1"), ("n1", "s1")]
     assert again.oldest_us() == 1
     assert again.batch_of("n1", "s1") == kept(1).batch
@@ -74,14 +74,14 @@ def test_a_batch_is_forgotten_when_all_of_it_has_arrived(store: RelayStore) -> N
     assert len(held(store)) == 3
     store.acknowledge("n1", "s1", 3)
     assert held(store) == []
-    assert store.kept_reports == 2
+    assert store.buffered_reports == 2
     assert held(store, node="n2") == held(store, source="s2") == [b"report 1"]
 
 
 def test_a_full_store_keeps_no_more(tmp_path: Path) -> None:
     store = open_store(tmp_path, max_bytes=20)
     store.store_batches([kept(1, node=f"n{number}") for number in range(9)])
-    assert 0 < store.kept_reports < 9
+    assert 0 < store.buffered_reports < 9
     assert store.is_full
     store.store_batches([kept(1, node="late")])
     assert held(store, node="late") == []
@@ -96,9 +96,9 @@ def test_what_a_full_disk_refused_does_not_count_as_kept(tmp_path: Path) -> None
     batches = [kept(1), kept(1, 10_000, node="n2")]
     with no_free_space(), pytest.raises(DiskUnwritable):
         store.store_batches(batches)
-    assert (store.kept_reports, store.kept_bytes) == (0, 0)
+    assert (store.buffered_reports, store.buffered_bytes) == (0, 0)
     store.store_batches(batches)
-    assert store.kept_reports == 10_001
+    assert store.buffered_reports == 10_001
 
 
 def test_what_nobody_takes_is_given_up_in_the_end(store: RelayStore) -> None:

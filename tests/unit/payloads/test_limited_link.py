@@ -28,12 +28,12 @@ async def no_delta(digest: str, bases: Sequence[str]) -> None:
 
 async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     """Fetches the payload. Returns how much of it arrived before a limit was reached."""
-    held_bytes = offset
+    stored_bytes = offset
     source, _, _ = limited(three_pieces, no_delta, limits, directory)
     with suppress(PayloadUnavailable):
         async for piece in source(DIGEST, offset):
-            held_bytes += len(piece.data)
-    return held_bytes
+            stored_bytes += len(piece.data)
+    return stored_bytes
 
 
 async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:

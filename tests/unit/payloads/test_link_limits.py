@@ -32,16 +32,16 @@ def at(text: str) -> datetime:
     ],
 )
 def test_payloads_wait_for_the_window(window: str, now: str, until: str) -> None:
-    obstacle = LinkBudget(LinkLimits(window=window)).obstacle(at(now))
-    assert obstacle.rpartition("waits until ")[2] == until
+    blocker = LinkBudget(LinkLimits(window=window)).blocker(at(now))
+    assert blocker.rpartition("waits until ")[2] == until
 
 
 def test_a_window_keeps_its_local_time_when_the_clocks_change() -> None:
     budget = LinkBudget(LinkLimits(window="01:00-05:00 Europe/Berlin"))
     before_summer_time = datetime(2027, 3, 27, 12, tzinfo=UTC)
-    assert budget.obstacle(before_summer_time).endswith("2027-03-28T01:00+01:00")
-    assert not budget.obstacle(datetime(2027, 3, 28, 2, 59, tzinfo=UTC))
-    assert budget.obstacle(datetime(2027, 3, 28, 3, tzinfo=UTC)).endswith("2027-03-29T01:00+02:00")
+    assert budget.blocker(before_summer_time).endswith("2027-03-28T01:00+01:00")
+    assert not budget.blocker(datetime(2027, 3, 28, 2, 59, tzinfo=UTC))
+    assert budget.blocker(datetime(2027, 3, 28, 3, tzinfo=UTC)).endswith("2027-03-29T01:00+02:00")
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_used_up_volume_waits_for_the_next_day(
 ) -> None:
     limits = LinkLimits(max_mib_per_day=10, window=window)
     budget = LinkBudget(limits, "2026-12-24", used_mib * MIB)
-    assert budget.obstacle(at(now)).rpartition("waits until ")[2] == until
+    assert budget.blocker(at(now)).rpartition("waits until ")[2] == until
 
 
 def test_the_link_rests_so_long_that_it_keeps_to_its_rate() -> None:

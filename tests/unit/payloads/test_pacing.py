@@ -23,19 +23,19 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
     arrivals, at_sender_s = [(round_trip_s, 0)], round_trip_s / 2
     while True:
         while sent < min(grant.end, size_bytes):
-            piece = min(grant.piece_bytes, grant.end - sent, size_bytes - sent)
+            piece = min(grant.chunk_bytes, grant.end - sent, size_bytes - sent)
             sent, free_s = sent + piece, max(free_s, at_sender_s) + piece / bytes_per_s
             waits.append(free_s - at_sender_s)
             heapq.heappush(arrivals, (free_s + round_trip_s / 2, sent))
         now_s, position = heapq.heappop(arrivals)
         if position == size_bytes:
-            return size_bytes / bytes_per_s / now_s, max(waits[10:]), grant.piece_bytes
+            return size_bytes / bytes_per_s / now_s, max(waits[10:]), grant.chunk_bytes
         if window.arrived(position, size_bytes, now_s):
             grant, at_sender_s = window.grant(), now_s + round_trip_s / 2
 
 
 @pytest.mark.parametrize(
-    ("bytes_per_s", "round_trip_s", "piece_bytes"),
+    ("bytes_per_s", "round_trip_s", "chunk_bytes"),
     [
         (4_000, 0.6, MIN_PIECE_BYTES),
         (32_000, 5.0, 8_192),
@@ -44,12 +44,12 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
     ],
 )
 def test_a_download_fills_its_line_but_not_the_queue(
-    bytes_per_s: float, round_trip_s: float, piece_bytes: int
+    bytes_per_s: float, round_trip_s: float, chunk_bytes: int
 ) -> None:
     use, wait_s, last_piece_bytes = simulate(bytes_per_s, round_trip_s, int(300 * bytes_per_s))
     assert use > 0.85
     assert wait_s < 2 + round_trip_s
-    assert last_piece_bytes <= piece_bytes
+    assert last_piece_bytes <= chunk_bytes
 
 
 def test_a_short_download_does_not_spend_its_time_finding_the_rate() -> None:
@@ -71,8 +71,8 @@ async def test_a_sender_keeps_to_any_grants_and_changes_no_byte(
 
     async def grants() -> AsyncIterator[Grant]:
         nonlocal end
-        for end, piece_bytes in [*steps, (len(content), 0)]:
-            yield Grant(end=end, piece_bytes=piece_bytes)
+        for end, chunk_bytes in [*steps, (len(content), 0)]:
+            yield Grant(end=end, chunk_bytes=chunk_bytes)
 
     async for piece in paced(whole(content), Grant(), grants()):
         assert piece.offset == len(got)

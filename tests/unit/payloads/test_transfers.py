@@ -62,7 +62,7 @@ async def read(payloads: Payloads, digest: str = DIGEST, offset: int = 0) -> byt
     try:
         return b"".join([piece.data async for piece in payloads.read(digest, offset)])
     finally:
-        arriving = payload_pb2.PAYLOAD_STATE_ARRIVING
+        arriving = payload_pb2.PAYLOAD_STATE_PARTIAL
         while (await payloads.stat(digest)).state == arriving:  # noqa: ASYNC110 there is no event
             await asyncio.sleep(0)
 
@@ -86,7 +86,7 @@ async def test_what_has_arrived_is_passed_on_before_the_rest(tmp_path: Path) -> 
     assert (await anext(pieces)).size_bytes == len(CONTENT)
     first = await anext(pieces)
     assert first.data == CONTENT[:PIECE_BYTES]
-    assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_ARRIVING
+    assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_PARTIAL
     parent.go_on.set()
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
@@ -101,7 +101,7 @@ async def test_an_interrupted_fetch_goes_on_where_it_stopped_also_after_a_restar
         await read(payloads)
     state = await payloads.stat(DIGEST)
     assert state.state == payload_pb2.PAYLOAD_STATE_ABSENT
-    assert (state.held_bytes, state.reason) == (2 * PIECE_BYTES, "the link is down")
+    assert (state.stored_bytes, state.reason) == (2 * PIECE_BYTES, "the link is down")
     parent.stop_at = len(CONTENT)
     assert await read(payloads_in(tmp_path, parent)) == CONTENT
     assert parent.offsets == [0, 2 * PIECE_BYTES]
@@ -154,7 +154,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
     os.utime(tmp_path / "cached" / name_of(digests[1]), (1, 1))
     payloads = payloads_in(tmp_path, new, 3000)
     await read(payloads, digests[3])
-    present = [(await payloads.stat(digest)).held_bytes for digest in digests]
+    present = [(await payloads.stat(digest)).stored_bytes for digest in digests]
     assert present == [1000, 0, 1000, 1000]
     too_large = Parent(bytes(2001))
     with pytest.raises(NoRoom, match="payloads may take 3000"):
@@ -199,7 +199,7 @@ async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> No
     assert await read(payloads, offset=len(CONTENT) - 3) == CONTENT[-3:]
     assert (await payloads.stat(DIGEST)).uploaded
     await payloads.delete(DIGEST)
-    assert (await payloads.stat(DIGEST)).held_bytes == 0
+    assert (await payloads.stat(DIGEST)).stored_bytes == 0
 
 
 async def test_an_empty_payload_is_one_too(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The chain from the certificate of an endorsement key to a maker's root."""
+"""The chain from the certificate of an endorsement key to a manufacturer's root."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.tpm.endorsement import ENDORSEMENT_USAGE, MakerAuthorities
+from souverix.tpm.endorsement import ENDORSEMENT_USAGE, ManufacturerAuthorities
 from souverix.trust.keys import TlsKey, new_tls_key
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -45,26 +45,29 @@ FACTORY = Certified("factory", ROOT, until=2040)
 TPM = Certified("tpm", FACTORY)
 
 
-def test_only_the_makers_certificate_for_this_key_leads_to_its_root() -> None:
-    maker = MakerAuthorities(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
-    assert maker.roots[maker.root_of(TPM.der + b"\xff\xff", TPM.public, NOW) or ""] == "CN=root"
-    assert maker.root_of(TPM.der, ROOT.public, NOW) is None
-    assert maker.root_of(TPM.der, TPM.public, NOW.replace(year=2041)) is None
-    assert maker.root_of(b"", TPM.public, NOW) is None
-    assert MakerAuthorities(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
+def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> None:
+    manufacturer = ManufacturerAuthorities(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
+    assert (
+        manufacturer.roots[manufacturer.root_of(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
+        == "CN=root"
+    )
+    assert manufacturer.root_of(TPM.der, ROOT.public, NOW) is None
+    assert manufacturer.root_of(TPM.der, TPM.public, NOW.replace(year=2041)) is None
+    assert manufacturer.root_of(b"", TPM.public, NOW) is None
+    assert ManufacturerAuthorities(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
     forged = Certified("tpm", Certified("factory", None))
     for other in (
         forged,
         Certified("tpm", FACTORY, usage=x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH),
     ):
-        assert maker.root_of(other.der, other.public, NOW) is None
+        assert manufacturer.root_of(other.der, other.public, NOW) is None
 
 
-def test_a_maker_has_only_authorities_with_their_roots() -> None:
+def test_a_manufacturer_has_only_authorities_with_their_roots() -> None:
     for pem, problem in (
         ("", "no certificate"),
         (FACTORY.pem, "without the root"),
         (ROOT.pem + FACTORY.pem + TPM.pem, "no certificate authority"),
     ):
         with pytest.raises(ValueError, match=problem):
-            MakerAuthorities(pem)
+            ManufacturerAuthorities(pem)

@@ -71,15 +71,15 @@ def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: Certifica
     plain = certificate_tree.root.issue_authority(root_key.public_key(), "global", at)
     above = Authority(root_key, (plain, *certificate_tree.root.certificates))
     with pytest.raises(NameInvalid, match="names servers below"):
-        above.issue_authority(key.public_key(), "region-c", at, also_names=["example.net"])
+        above.issue_authority(key.public_key(), "region-c", at, permit_dns=["example.net"])
     widened = certificate_tree.root.issue_authority(
-        root_key.public_key(), "global", at, also_names=["example.net"]
+        root_key.public_key(), "global", at, permit_dns=["example.net"]
     )
     above = Authority(root_key, (widened, *certificate_tree.root.certificates))
     region = Authority(
         key,
         (
-            above.issue_authority(key.public_key(), "region-c", at, also_names=["c.example.net"]),
+            above.issue_authority(key.public_key(), "region-c", at, permit_dns=["c.example.net"]),
             *above.certificates,
         ),
     )
@@ -133,7 +133,7 @@ def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateT
     assert opened.certificates == zone.certificates
     with pytest.raises(CertificateRefused) as refused:
         Authority.opened(new_tls_key(), zone.intermediates, roots, at)
-    assert refused.value.reason is Reason.KEY_UNFIT
+    assert refused.value.reason is Reason.KEY_UNSUPPORTED
     with pytest.raises(CertificateRefused):
         Authority.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
@@ -158,7 +158,7 @@ def test_requests_for_other_keys_and_of_others_are_refused() -> None:
     for request in (*unfit, bytes(good)):
         with pytest.raises(CertificateRefused) as refused:
             requested_key(request)
-        assert refused.value.reason in (Reason.KEY_UNFIT, Reason.MALFORMED)
+        assert refused.value.reason in (Reason.KEY_UNSUPPORTED, Reason.MALFORMED)
     unknown_curve = bytes(good).replace(_P256, b"\x2a\x86\x48\xd3\x3d\x03\x01\x07")
     for garbage in (unknown_curve, b"", b"\x30\x80", b"-----BEGIN", b"x" * (MAX_REQUEST_BYTES + 1)):
         with pytest.raises(CertificateRefused):
@@ -171,4 +171,4 @@ def test_no_leaf_is_made_for_a_key_that_tls_cannot_use(certificate_tree: Certifi
     assert isinstance(key, ed25519.Ed25519PublicKey)
     with pytest.raises(CertificateRefused) as refused:
         zone.issue(key, Kind.NODE, "n1", certificate_tree.made_at)
-    assert refused.value.reason is Reason.KEY_UNFIT
+    assert refused.value.reason is Reason.KEY_UNSUPPORTED

@@ -151,7 +151,7 @@ def test_an_authority_names_members_of_its_own_domain_only(
         "spiffe://elsewhere.test/edge-zone-a1/node/n1",
     ):
         _, leaf = forged(zone, [uri])
-        assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_REACH
+        assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
 def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
@@ -178,12 +178,12 @@ def test_an_authority_cannot_widen_the_names_it_was_given(
         ["spiffe://souverix.test/edge-zone-a1/controller/a1-control"],
         names=[x509.DNSName("region-a.global.souverix.test")],
     )
-    assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_REACH
+    assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
     own = ["spiffe://souverix.test/cluster-1/ca/cluster-1"]
     for permitted in (None, ["region-a.global.souverix.test"]):
         cluster, _ = forged(zone, own, ca=True, permitted=permitted)
         _, leaf = forged(cluster, ["spiffe://souverix.test/cluster-1/node/n1"])
-        assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_REACH
+        assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
 def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: Authority) -> None:

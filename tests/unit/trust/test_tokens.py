@@ -156,7 +156,7 @@ def test_an_address_counts_only_when_the_provider_has_verified_it(provider: Prov
     address = "alice@example.com"
     for verified in (False, None, "true"):
         token = provider.token(at=NOW, email=address, email_verified=verified)
-        assert refusal(provider, token, name_claim="email") is TokenReason.NAMES_NOBODY
+        assert refusal(provider, token, name_claim="email") is TokenReason.IDENTITY_MISSING
     token = provider.token(at=NOW, email=address, email_verified=True)
     person = verify_token(token, keys_of(provider), rules(name_claim="email"), NOW)
     assert person.principal == "oidc:alice@example.com@corp"
@@ -268,7 +268,11 @@ def test_each_claim_is_demanded(provider: Provider, claim: str) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "al\nice", "ünal", "x" * 124, 7, ["alice"], {}, None])
 def test_a_name_that_no_binding_could_hold_names_nobody(provider: Provider, name: Any) -> None:
     reason = refusal(provider, signed(provider, sub=name))
-    assert reason in (TokenReason.NAMES_NOBODY, TokenReason.MALFORMED, TokenReason.CLAIM_MISSING)
+    assert reason in (
+        TokenReason.IDENTITY_MISSING,
+        TokenReason.MALFORMED,
+        TokenReason.CLAIM_MISSING,
+    )
 
 
 # When.
@@ -294,7 +298,7 @@ def test_a_token_is_not_good_before_it_says(provider: Provider) -> None:
 def test_a_token_that_lasts_too_long_or_not_at_all_is_refused(provider: Provider) -> None:
     for life in (61 * MINUTE, 20000 * 60 * MINUTE, timedelta(), -5 * MINUTE):
         token = provider.token(at=NOW, life=life)
-        assert refusal(provider, token) is TokenReason.LIFE_TOO_LONG
+        assert refusal(provider, token) is TokenReason.LIFETIME_TOO_LONG
 
 
 @pytest.mark.parametrize("value", ["soon", True, None, [], -1, 1e400, 10**30, float("nan")])

@@ -72,7 +72,7 @@ class FeedMethods(Part):
         except TimeoutError as error:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
-                "UPLOAD_SILENT",
+                "UPLOAD_STALLED",
                 f"nothing arrived for {SILENCE_S:g} s; import the file again",
             ) from error
         except OSError as error:
@@ -81,7 +81,7 @@ class FeedMethods(Part):
                 "ADVISORIES_STORAGE_FAILED",
                 f"the import failed on the disk of this controller's data_dir: {error}",
             ) from error
-        reply.lacking_replicas.extend(await self._copied())
+        reply.pending_replicas.extend(await self._copied())
         return reply
 
     async def _import(
@@ -92,13 +92,13 @@ class FeedMethods(Part):
 
         async def pieces() -> AsyncIterator[bytes]:
             while (request := await asyncio.wait_for(anext(requests, None), SILENCE_S)) is not None:
-                options.whole |= request.whole
+                options.complete |= request.complete
                 hasher.update(request.data)
                 yield request.data
 
         async def import_audited(path: Path) -> None:
             before = self._feeds.current
-            reply.CopyFrom(await self._feeds.import_file(path, whole=options.whole))
+            reply.CopyFrom(await self._feeds.import_file(path, whole=options.complete))
             fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 

@@ -90,14 +90,14 @@ class Fetcher:
         one has arrived, and to begin again each time would never end.
         """
         digest = self._pending
-        if not digest or not (held_bytes := (await self._payloads.stat(digest)).held_bytes):
+        if not digest or not (stored_bytes := (await self._payloads.stat(digest)).stored_bytes):
             return False
         try:
             await self._bring(digest)
         except PayloadPostponed:
             raise
         except PayloadError:
-            if (await self._payloads.stat(digest)).held_bytes <= held_bytes:
+            if (await self._payloads.stat(digest)).stored_bytes <= stored_bytes:
                 return False
             self._pause_s = 0.0
             raise

@@ -31,7 +31,7 @@ def install(host: Host) -> LiveFeeds:
 
     def old_feeds() -> Iterator[OldFeedSignal]:
         for feed in feeds.listed():
-            if feed.old:
+            if feed.stale:
                 day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
                 yield OldFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
 

@@ -70,7 +70,7 @@ class LiveFeeds:
         """Returns the feeds in order, with `old`."""
         feeds = [feed_of(state) for state in self.states.values()]
         for feed in feeds:
-            feed.old = wall_clock_ms() - feed.content_time.ToMilliseconds() > self._max_age_ms
+            feed.stale = wall_clock_ms() - feed.content_time.ToMilliseconds() > self._max_age_ms
         return feeds
 
     @contextmanager
@@ -109,9 +109,9 @@ class LiveFeeds:
         """Imports an archive or one record. `whole` is as in the request. Raises `BadFile`, `OSError`."""
         now_ms = wall_clock_ms()
         reply = await self._change(lambda: import_into(self.store, path, now_ms, whole=whole))
-        old = {feed.ecosystem for feed in self.listed() if feed.old}
+        old = {feed.ecosystem for feed in self.listed() if feed.stale}
         for feed in reply.feeds:
-            feed.old = feed.ecosystem in old
+            feed.stale = feed.ecosystem in old
         return reply
 
     async def merge(self, payloads: PayloadStore, digest: str) -> None:

@@ -84,7 +84,7 @@ class FeedOffers(Part):
     async def keep(self, digest: str) -> None:
         """Notes a use of a pack that is among the payloads, and deletes the oldest ones."""
         sizes = self._sizes
-        sizes[digest] = (await self._payloads.stat(digest)).held_bytes
+        sizes[digest] = (await self._payloads.stat(digest)).stored_bytes
         sizes.move_to_end(digest)
         while len(sizes) > (MAX_PACKS if sum(sizes.values()) <= MAX_PACK_BYTES else MIN_PACKS):
             oldest, _ = sizes.popitem(last=False)

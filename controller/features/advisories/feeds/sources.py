@@ -132,7 +132,7 @@ class ScheduledSource:
         if reply.partial_ecosystems:
             raise _Refused(
                 f"the archive has much less of {', '.join(reply.partial_ecosystems)} than the one before; if it is "
-                "whole, import it once with `souverixctl create advisories FILE --whole`"
+                "whole, import it once with `souverixctl create advisories FILE --complete`"
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
         self._conditions = {_CONDITIONS[n]: value for n, value in headers if n in _CONDITIONS}

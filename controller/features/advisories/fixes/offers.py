@@ -68,7 +68,7 @@ class Offers:
         Raises `OSError`.
         """
         domain, component = affected.domain, affected.component
-        fallback, obstacle = None, ""
+        fallback, blocker = None, ""
         for version, release, is_verified in self._later(domain, component, affected.versions):
             findings, name = await self._findings(release), f"{component} {version}"
             exposure = await findings.exposure(affected.vulnerability)
@@ -76,19 +76,17 @@ class Offers:
                 continue
             if exposure not in _FREE:
                 gaps = listed(findings.gaps, MAX_IN_ITEM) or "its SBOM does not tell"
-                obstacle = f"it is not known whether {name} has it: {gaps}"
+                blocker = f"it is not known whether {name} has it: {gaps}"
                 if findings.is_unread:
-                    obstacle += (
+                    blocker += (
                         " (without a link, `bundle export --with-payload` at the parent brings it)"
                     )
             elif not is_verified:
-                obstacle = f"{name} would fix it, but is not verified"
+                blocker = f"{name} would fix it, but is not verified"
             elif lacking := await self._lacking_platforms(release.spec, affected):
-                obstacle = (
-                    f"{name} would fix it, but has nothing for {listed(lacking, MAX_IN_ITEM)}"
-                )
+                blocker = f"{name} would fix it, but has nothing for {listed(lacking, MAX_IN_ITEM)}"
             elif reason := await why_above_limit(self._state, release, self._findings):
-                obstacle = reason
+                blocker = reason
             else:
                 is_fixed = exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED
                 text = f"{name} fixes it" if is_fixed else f"it is suppressed in {name}"
@@ -104,7 +102,7 @@ class Offers:
                 fallback = fallback or Offer(
                     f"{text}, but has {listed(others, MAX_IN_ITEM)}", command
                 )
-        return fallback or Offer(obstacle or f"no later release of {component} is known to fix it")
+        return fallback or Offer(blocker or f"no later release of {component} is known to fix it")
 
     def _later_releases(
         self, domain: str, component: str, running: frozenset[str]

@@ -172,9 +172,9 @@ class Reviewer:
                 suppressed.append(id_)
             elif id_ not in has:
                 unknown.append(id_)
-        _fill(result.fixes, fixed)
-        _fill(result.brings, [each for id_, each in has.items() if id_ not in had])
-        _fill(result.keeps, [each for id_, each in has.items() if id_ in had])
+        _fill(result.fixed, fixed)
+        _fill(result.introduced, [each for id_, each in has.items() if id_ not in had])
+        _fill(result.remaining, [each for id_, each in has.items() if id_ in had])
         unknown += new.undecided if new else ()
         reasons = [f"whether version {after} has {listed(unknown)}"] if unknown else []
         if suppressed:

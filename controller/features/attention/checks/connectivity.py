@@ -41,8 +41,8 @@ NODE_DISCONNECTED = AttentionKind(
     group_step="get nodes --domain {domain} --filter mode=DISCONNECTED",
     needs_link=True,
 )
-NODE_RETURN_STUCK = AttentionKind(
-    attention_pb2.ATTENTION_KIND_NODE_RETURN_STUCK,
+NODE_RECONNECT_STUCK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_RECONNECT_STUCK,
     weight=10,
     title="{id} is stuck reconnecting",
     group="{count} nodes of {domain} are stuck reconnecting",
@@ -64,7 +64,7 @@ def _members_by_mode(fleet: Fleet) -> Iterator[Members]:
         names_relay=True,
     )
     returning = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
-    yield Members(NODE_RETURN_STUCK, fleet.has_lasted(returning, since_ms, limit_s), since_ms)
+    yield Members(NODE_RECONNECT_STUCK, fleet.has_lasted(returning, since_ms, limit_s), since_ms)
 
 
 @node_check(
@@ -96,7 +96,7 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
         )
     elif mode in (Mode.RETURNING, Mode.REPLAYING) and node.has_lasted(since_ms, limit_s):
         message = f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{waiting}"
-        yield node.condition(NODE_RETURN_STUCK, since_ms, message, extent=float(max(1, backlog)))
+        yield node.condition(NODE_RECONNECT_STUCK, since_ms, message, extent=float(max(1, backlog)))
 
 
 NODE_FLAPPING = AttentionKind(

@@ -30,8 +30,8 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2
 
-CONTROLLER_CUT_OFF = AttentionKind(
-    attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF,
+CONTROLLER_DISCONNECTED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED,
     weight=20,
     title="The link to {id} is down",
     group="{count} controllers are cut off in {domain}",
@@ -68,7 +68,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
             len(subjects.get((below, "nodes"), ())) for below in authority.subtree_of(domain)
         )
     condition = Condition(
-        CONTROLLER_CUT_OFF,
+        CONTROLLER_DISCONNECTED,
         domain if upwards else parent_domain,
         f"controllers/{hop.far}",
         Severity.HIGH,
@@ -96,8 +96,8 @@ def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.Peer
     return OVERDUE_INTERVALS * period_ms
 
 
-LOG_SET_BACK = AttentionKind(
-    attention_pb2.ATTENTION_KIND_LOG_SET_BACK,
+LOG_ROLLED_BACK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_LOG_ROLLED_BACK,
     weight=20,
     title="The log of {id} was set back",
     group="{count} logs of controllers were set back in {domain}",
@@ -105,7 +105,7 @@ LOG_SET_BACK = AttentionKind(
 )
 
 
-@domain_check(aspects.LOG_SET_BACK)
+@domain_check(aspects.LOG_ROLLED_BACK)
 def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     """Finds that the log of a domain's controller was set back, as by a restore. Only time ends the item.
 
@@ -126,7 +126,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         severity = Severity.HIGH
         consequence = "again and again: a copy of it seems to run elsewhere; stop one of them"
     condition = Condition(
-        LOG_SET_BACK,
+        LOG_ROLLED_BACK,
         domain,
         f"controllers/{controller}",
         severity,
@@ -147,7 +147,7 @@ RECOVERY_MODE = AttentionKind(
 )
 
 
-@domain_check(aspects.LOG_SET_BACK)
+@domain_check(aspects.LOG_ROLLED_BACK)
 def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
     """Finds that this controller, or one below it, is in recovery mode."""
     tree = authority_in(context.facts)

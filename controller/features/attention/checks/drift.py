@@ -168,7 +168,7 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
 
 def _is_refused(component: node_pb2.ComponentState, update: node_pb2.ComponentUpdate) -> bool:
     """A refusal has its own item."""
-    refused = component.verification.refused
+    refused = component.verification.rejected
     is_failed = update.state == node_pb2.UPDATE_STATE_FAILED
     return is_failed and bool(refused.version) and refused.version == update.version
 

@@ -78,8 +78,8 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
     yield node.condition(NODE_UNHEALTHY, since_ms, message, severity=severity)
 
 
-NODE_CLOCK_OFF = AttentionKind(
-    attention_pb2.ATTENTION_KIND_NODE_CLOCK_OFF,
+NODE_CLOCK_SKEW = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_CLOCK_SKEW,
     weight=6,
     title="The clock of {id} is off",
     group="{count} nodes of {domain} have a clock that is off",
@@ -94,7 +94,7 @@ def _members_by_clock(fleet: Fleet) -> Iterator[Members]:
         ahead_s <= -limits.node_clock_behind_s - 1
     )
     yield Members(
-        NODE_CLOCK_OFF, True, np.where(is_sure, fleet.column("report_ms"), NEVER), Severity.LOW
+        NODE_CLOCK_SKEW, True, np.where(is_sure, fleet.column("report_ms"), NEVER), Severity.LOW
     )
 
 
@@ -116,7 +116,7 @@ def check_clock(node: CheckedNode) -> Iterator[Condition]:
     if not -node.limits.node_clock_behind_s <= ahead_s <= node.limits.node_clock_ahead_s:
         message = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
         step = f"get observations {node.id}"
-        yield node.condition(NODE_CLOCK_OFF, report_ms, message, step, Severity.LOW)
+        yield node.condition(NODE_CLOCK_SKEW, report_ms, message, step, Severity.LOW)
 
 
 NODE_REPORTS_DROPPED = AttentionKind(

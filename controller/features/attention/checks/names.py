@@ -14,21 +14,21 @@ from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2
 
-NAME_CLASH = AttentionKind(
-    attention_pb2.ATTENTION_KIND_NAME_CLASH,
+NAME_COLLISION = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NAME_COLLISION,
     weight=15,
     title="The id of {id} clashes with another",
     group="{count} ids in {domain} have an owner elsewhere",
-    group_step="get attention --kind name-clash --domain {domain}",
+    group_step="get attention --kind name-collision --domain {domain}",
 )
 
 
-class NameClashes(Tracker):
+class NameCollisions(Tracker):
     """Its sources are "{domain}/{subject}": the domain that records the clash, and the subject that lost its id."""
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """See `Tracker.touched`."""
-        for key in applied.of(aspects.NAME_CLASH, aspects.EXISTENCE, aspects.PLACEMENT):
+        for key in applied.of(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             for domain in lost_in(state_of(self.facts), subject):
                 yield f"{domain}/{subject}"
@@ -47,7 +47,7 @@ class NameClashes(Tracker):
 
 def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Checks the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
-    clash: facts_pb2.NameClash | None = clash_key(domain, subject).read(facts)
+    clash: facts_pb2.NameCollision | None = clash_key(domain, subject).read(facts)
     if clash is None or is_retired(facts, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
@@ -58,7 +58,7 @@ def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> Che
 
 
 def _of_node(
-    facts: Facts, domain: str, subject: str, clash: facts_pb2.NameClash
+    facts: Facts, domain: str, subject: str, clash: facts_pb2.NameCollision
 ) -> Condition | None:
     """The item follows the node when it moves, and ends when it is deleted."""
     home = home_of(facts, subject, lived_in=domain)
@@ -68,7 +68,7 @@ def _of_node(
     table = state_of(facts).authority
     controller = next(iter(table.controllers_above(home.domain)), "its controller")
     return Condition(
-        NAME_CLASH,
+        NAME_COLLISION,
         home.domain,
         subject,
         Severity.HIGH,
@@ -81,7 +81,7 @@ def _of_node(
 
 
 def _of_domain(
-    facts: Facts, own_domain: str, link: str, subject: str, clash: facts_pb2.NameClash
+    facts: Facts, own_domain: str, link: str, subject: str, clash: facts_pb2.NameCollision
 ) -> Condition | None:
     state, domain = state_of(facts), subject.partition("/")[2]
     table = state.authority
@@ -107,7 +107,7 @@ def _of_domain(
             f"on. At {controller}: {remedy}"
         )
     return Condition(
-        NAME_CLASH,
+        NAME_COLLISION,
         domain if is_inside else link,
         subject,
         Severity.HIGH,

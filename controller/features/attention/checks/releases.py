@@ -23,8 +23,8 @@ from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
 from federation.state.state import Applied
 from souverix.v1 import attention_pb2
 
-RELEASE_REFUSED = AttentionKind(
-    attention_pb2.ATTENTION_KIND_RELEASE_REFUSED,
+RELEASE_REJECTED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_RELEASE_REJECTED,
     weight=20,
     title="{id} has refused a release",
     group="{count} nodes of {domain} have refused a release",
@@ -34,18 +34,18 @@ RELEASE_REFUSED = AttentionKind(
 @node_check(
     # Also in maintenance and without drift: the controller that sent the release decides both.
     stages=frozenset(Stage) - {Stage.RETIRED},
-    candidates=lambda fleet: fleet.column("release_refused"),
+    candidates=lambda fleet: fleet.column("release_rejected"),
 )
-def check_refused_release(node: CheckedNode) -> Iterator[Condition]:
+def check_rejected_release(node: CheckedNode) -> Iterator[Condition]:
     """Names the newest refusal of the node."""
     refusals = [
         (
-            optional_ms(each.verification.refused, "refuse_time") or 0,
+            optional_ms(each.verification.rejected, "reject_time") or 0,
             each.name,
-            each.verification.refused,
+            each.verification.rejected,
         )
         for each in node.report.components
-        if each.verification.HasField("refused")
+        if each.verification.HasField("rejected")
     ]
     if refusals:
         refuse_ms, component, refused = max(refusals, key=lambda each: each[0])
@@ -55,7 +55,7 @@ def check_refused_release(node: CheckedNode) -> Iterator[Condition]:
         # The node's clock may be wrong, so this is limited to the time when the report took effect.
         report_ms = node.report_ms or 0
         since_ms = min(report_ms, refuse_ms or report_ms)
-        yield node.condition(RELEASE_REFUSED, since_ms, message, severity=Severity.HIGH)
+        yield node.condition(RELEASE_REJECTED, since_ms, message, severity=Severity.HIGH)
 
 
 ARTIFACT_HELD_BACK = AttentionKind(

@@ -12,8 +12,8 @@ from controller.fleet.rollout.runs import Run, run_of, runs_in
 from federation.state.applied import Applied
 from souverix.v1 import attention_pb2
 
-ROLLOUT_HELD = AttentionKind(
-    attention_pb2.ATTENTION_KIND_ROLLOUT_HELD,
+ROLLOUT_BLOCKED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED,
     weight=12,
     title="Rollout {id} does not continue",
     group="{count} rollouts of {domain} do not continue",
@@ -54,7 +54,7 @@ class StalledRollouts(Tracker):
         if record is None or not record.is_stalled or is_gone:
             return CheckResult()
         condition = Condition(
-            ROLLOUT_HELD,
+            ROLLOUT_BLOCKED,
             domain,
             subject,
             Severity.MEDIUM,

@@ -28,7 +28,13 @@ from controller.fleet.supply.installed import installed_on, verdict_on
 from controller.fleet.trust_score import Doubt
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.column_types import NEVER
-from federation.events.aspects import ATTESTATION, INVENTORY, NODE_SPEC, PLACEMENT, RETURN_INCIDENT
+from federation.events.aspects import (
+    ATTESTATION,
+    INVENTORY,
+    NODE_SPEC,
+    PLACEMENT,
+    RECONNECT_INCIDENT,
+)
 from federation.events.identifiers import Key
 from souverix.formatting import enum_name
 from souverix.v1 import (
@@ -65,8 +71,8 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
     yield node.condition(NODE_CLAIMED_TWICE, since_ms, message, severity=Severity.HIGH)
 
 
-NODE_AGENT_REFUSED = AttentionKind(
-    attention_pb2.ATTENTION_KIND_NODE_AGENT_REFUSED,
+NODE_AGENT_REJECTED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_AGENT_REJECTED,
     weight=15,
     title="An agent was refused as {id}",
     group="{count} nodes of {domain} have had an agent refused",
@@ -76,15 +82,15 @@ NODE_AGENT_REFUSED = AttentionKind(
 @node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_incident(node: CheckedNode) -> Iterator[Condition]:
     """Finds an unresolved incident with an agent that claimed to be this node's."""
-    incident, since_ms = node.dated_value(RETURN_INCIDENT, "time")
+    incident, since_ms = node.dated_value(RECONNECT_INCIDENT, "time")
     if since_ms and not incident.HasField("resolve_time"):
         kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
         message = f"an agent that claimed to be this node was refused: {kind}, {incident.evidence}"
-        yield node.condition(NODE_AGENT_REFUSED, since_ms, message, severity=Severity.HIGH)
+        yield node.condition(NODE_AGENT_REJECTED, since_ms, message, severity=Severity.HIGH)
 
 
-HARDWARE_DIFFERENT = AttentionKind(
-    attention_pb2.ATTENTION_KIND_HARDWARE_DIFFERENT,
+HARDWARE_MISMATCH = AttentionKind(
+    attention_pb2.ATTENTION_KIND_HARDWARE_MISMATCH,
     weight=12,
     title="{id} reports other hardware than expected",
     group="{count} nodes of {domain} report other hardware than expected",
@@ -94,7 +100,7 @@ HARDWARE_DIFFERENT = AttentionKind(
 
 @node_check(
     stages=set(Stage) - {Stage.RETIRED},
-    candidates=lambda fleet: (fleet.column("doubts") & Doubt.HARDWARE_DIFFERENT.bit) > 0,
+    candidates=lambda fleet: (fleet.column("doubts") & Doubt.HARDWARE_MISMATCH.bit) > 0,
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
@@ -104,7 +110,7 @@ def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
         fields = " and ".join(each.field for each in differences)
         message = f"its hardware has another {fields} than expected"
         step = f"describe node {node.id}"
-        yield node.condition(HARDWARE_DIFFERENT, node.now_ms, message, step, Severity.HIGH)
+        yield node.condition(HARDWARE_MISMATCH, node.now_ms, message, step, Severity.HIGH)
 
 
 SUPPLY_CHAIN_VIOLATION = AttentionKind(

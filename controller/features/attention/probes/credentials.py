@@ -20,13 +20,13 @@ from federation.state.state import State
 from souverix.trust.authority import NOTICE_SHARE
 from souverix.v1 import attention_pb2
 
-CERTIFICATE_ENDING = AttentionKind(
-    attention_pb2.ATTENTION_KIND_CERTIFICATE_ENDING,
+CERTIFICATE_EXPIRING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CERTIFICATE_EXPIRING,
     # Without a valid certificate, a machine is locked out, and nothing else warns of it.
     weight=15,
     title="A certificate of {id} needs renewal",
     group="{count} certificates end soon or are not renewed in {domain}",
-    group_step="get attention --kind certificate-ending --domain {domain}",
+    group_step="get attention --kind certificate-expiring --domain {domain}",
     from_log=False,
 )
 
@@ -50,7 +50,7 @@ def check_certificates(
         ends = "ended" if now_ms >= end_ms else "ends"
         message = f"the certificate {ends} at {each.not_after:%Y-%m-%dT%H:%M:%SZ}"
         yield Condition(
-            CERTIFICATE_ENDING,
+            CERTIFICATE_EXPIRING,
             each.domain,
             each.subject,
             Severity.CRITICAL if now_ms >= end_ms else Severity.HIGH,
@@ -65,13 +65,13 @@ def _ms(time: datetime) -> int:
     return int(time.timestamp() * 1000)
 
 
-AUTHORITY_KEY_FAILING = AttentionKind(
-    attention_pb2.ATTENTION_KIND_AUTHORITY_KEY_FAILING,
+CA_KEY_FAILING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CA_KEY_FAILING,
     # The certificates of nodes expire within hours.
     weight=15,
     title="{id} has a problem with the key of its authority",
     group="{count} controllers have a problem with the key of their authority in {domain}",
-    group_step="get attention --kind authority-key-failing --domain {domain}",
+    group_step="get attention --kind ca-key-failing --domain {domain}",
     dated=False,
     from_log=False,
 )
@@ -86,7 +86,7 @@ def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
             f"{key.own_not_after:%Y-%m-%dT%H:%M:%SZ}"
         )
         yield Condition(
-            AUTHORITY_KEY_FAILING,
+            CA_KEY_FAILING,
             context.domain,
             f"controllers/{context.controller}",
             Severity.HIGH if key.stops_issuing else Severity.MEDIUM,

@@ -10,8 +10,8 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import FeedSourceSignal, OldFeedSignal
 from souverix.v1 import attention_pb2
 
-FEED_OLD = AttentionKind(
-    attention_pb2.ATTENTION_KIND_FEED_OLD,
+FEED_STALE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_FEED_STALE,
     weight=10,
     title="{id} has old advisories",
     group="{count} controllers have old advisories in {domain}",
@@ -46,7 +46,7 @@ def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
         )
         severity = Severity.MEDIUM if any(each.is_needed for each in old) else Severity.LOW
         message = f"new vulnerabilities are not found ({named}): import a new archive here or above"
-        yield condition(FEED_OLD, severity, message)
+        yield condition(FEED_STALE, severity, message)
     if failed := sorted(context.signals.read(FeedSourceSignal)):
         message = "; ".join(f"{source}: {problem}" for source, problem in failed)
         yield condition(FEED_UPDATE_FAILED, Severity.MEDIUM, message)

@@ -24,8 +24,8 @@ CONTROLLER_SYNC_DEBT = AttentionKind(
     dated=False,
     from_log=False,
 )
-CONTROLLER_CLOCK_OFF = AttentionKind(
-    attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
+CONTROLLER_CLOCK_SKEW = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
     weight=10,
     title="The clock of {id} is off",
     group="{count} controllers have a clock that is off in {domain}",
@@ -71,7 +71,7 @@ def check_peer(peer: PeerSignals, domain: str, limits: Limits, now_ms: int) -> I
     if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_off_s * 1000:
         direction = "ahead of" if peer.skew_ms > 0 else "behind"
         message = f"its clock is {direction} this controller's by more than {limits.controller_clock_off_s:g} s"
-        yield Condition(CONTROLLER_CLOCK_OFF, domain, subject, severity, now_ms, message, _PEERS)
+        yield Condition(CONTROLLER_CLOCK_SKEW, domain, subject, severity, now_ms, message, _PEERS)
 
 
 CHILD_LIMIT = AttentionKind(

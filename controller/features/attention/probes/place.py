@@ -13,12 +13,12 @@ from controller.pki.authority_files import authority_differences
 from federation.state.retirement import retirement_of
 from souverix.v1 import attention_pb2
 
-SETTINGS_DIFFER = AttentionKind(
-    attention_pb2.ATTENTION_KIND_SETTINGS_DIFFER,
+CONFIG_MISMATCH = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CONFIG_MISMATCH,
     weight=5,
     title="The setting {id} differs from what is in force in {domain}",
     group="{count} settings of the controller of {domain} differ from the log",
-    group_step="get attention --kind settings-differ --domain {domain}",
+    group_step="get attention --kind config-mismatch --domain {domain}",
     dated=False,
     from_log=False,
 )
@@ -30,7 +30,7 @@ def probe_settings(context: ProbeContext) -> Iterator[Condition]:
     config, state = context.replica.config, context.replica.state
     for each in (*differences(config, state), *authority_differences(config, state)):
         yield Condition(
-            SETTINGS_DIFFER,
+            CONFIG_MISMATCH,
             context.domain,
             f"settings/{each.setting}",
             Severity.LOW,

@@ -138,7 +138,7 @@ resources:
 {{- define "souverix.controllerPorts" -}}
 - {name: grpc, port: 7400}
 - {name: people, port: 7443}
-{{- if .Values.controller.authoritySecret }}
+{{- if .Values.controller.caSecret }}
 - {name: enrollment, port: 7444}
 {{- end }}
 {{- end }}

@@ -69,7 +69,7 @@ spec:
           configMap: {name: {{ $name }}}
         - name: roots
           secret:
-            secretName: {{ .Values.controller.authoritySecret | default .Values.controller.tlsSecret }}
+            secretName: {{ .Values.controller.caSecret | default .Values.controller.tlsSecret }}
             # Not the private key beside them.
             items: [{key: roots.pem, path: roots.pem}]
         - name: tls

@@ -2,8 +2,8 @@
 {{- $own := .Values.controller }}
 {{- $log := $own.settings.log | default dict }}
 {{- $isSqlite := eq ($log.kind | default "etcd") "sqlite" }}
-{{- if eq (empty $own.authoritySecret) (empty $own.tlsSecret) }}
-{{- fail "set either controller.authoritySecret or controller.tlsSecret: the controller needs a certificate" }}
+{{- if eq (empty $own.caSecret) (empty $own.tlsSecret) }}
+{{- fail "set either controller.caSecret or controller.tlsSecret: the controller needs a certificate" }}
 {{- end }}
 {{- if and $isSqlite (gt (int $own.replicas) 1) }}
 {{- fail "controller.replicas must be 1 with settings.log.kind sqlite: replicas need a common etcd" }}
@@ -17,14 +17,14 @@
 {{- if and $isShared (gt (int $own.replicas) 1) (ne $own.sharedStorage.accessMode "ReadWriteMany") }}
 {{- fail "several replicas need controller.sharedStorage.accessMode ReadWriteMany: they may run on different hosts" }}
 {{- end }}
-{{- $listen := dict "address" "0.0.0.0:7400" "people_address" "0.0.0.0:7443" "health_address" "0.0.0.0:7402" }}
+{{- $listen := dict "address" "0.0.0.0:7400" "user_address" "0.0.0.0:7443" "health_address" "0.0.0.0:7402" }}
 {{- $trust := dict "signing_key" "/etc/souverix/keys/signing-key.pem" }}
 {{- $set := dict "listen" $listen "trust" $trust }}
 {{- if not $own.settings.parent }}
 {{- $_ := set $trust "genesis" "/etc/souverix/keys/genesis.bin" }}
 {{- end }}
-{{- if $own.authoritySecret }}
-{{- $_ := set $set "authority" (dict "directory" "/etc/souverix/authority") }}
+{{- if $own.caSecret }}
+{{- $_ := set $set "ca" (dict "directory" "/etc/souverix/authority") }}
 {{- $_ := set $listen "enrollment_address" "0.0.0.0:7444" }}
 {{- if not $own.settings.parent }}
 {{- $_ := set $trust "certificate_authority" "/etc/souverix/authority/ca.pem" }}
@@ -33,7 +33,7 @@
 {{- $first := "/var/lib/souverix/replica/first-certificate" }}
 {{- $firstFile := printf "%s/identity.pem" $first }}
 {{- $issued := dict "certificate" $firstFile "key" $firstFile "roots" "/etc/souverix/authority/roots.pem" }}
-{{- $_ := set $set "tls" (empty $own.authoritySecret | ternary (dict "directory" "/etc/souverix/tls") $issued) }}
+{{- $_ := set $set "tls" (empty $own.caSecret | ternary (dict "directory" "/etc/souverix/tls") $issued) }}
 {{- if $own.backupStorage.size }}
 {{- $_ := set $set "backup" (dict "directory" "/var/backups/souverix") }}
 {{- end }}
@@ -95,7 +95,7 @@ spec:
       {{- include "souverix.pod" (list . "controller") | nindent 6 }}
       # The controller has 20 s to end calls and sessions, and to hand over the leadership.
       terminationGracePeriodSeconds: 30
-      {{- if $own.authoritySecret }}
+      {{- if $own.caSecret }}
       initContainers:
         # Only for a new replica. It renews the certificate itself, also after the authority in the Secret was replaced.
         - name: certificate
@@ -104,7 +104,7 @@ spec:
           args:
             - >-
               test -e {{ $firstFile }} ||
-              souverixctl pki issue controller {{ $settings.controller.id }} --authority /etc/souverix/authority --replace --out {{ $first }}
+              souverixctl pki issue controller {{ $settings.controller.id }} --ca-dir /etc/souverix/authority --replace --out {{ $first }}
           resources: {{- toYaml $own.resources | nindent 12 }}
           volumeMounts:
             - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
@@ -126,7 +126,7 @@ spec:
             - {name: grpc, containerPort: 7400}
             - {name: health, containerPort: 7402}
             - {name: people, containerPort: 7443}
-            {{- if $own.authoritySecret }}
+            {{- if $own.caSecret }}
             - {name: enrollment, containerPort: 7444}
             {{- end }}
             {{- if $own.metrics.enabled }}
@@ -146,7 +146,7 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/souverix/config, readOnly: true}
             - {name: keys, mountPath: /etc/souverix/keys, readOnly: true}
-            {{- if $own.authoritySecret }}
+            {{- if $own.caSecret }}
             - {name: authority, mountPath: /etc/souverix/authority, readOnly: true}
             {{- else }}
             - {name: tls, mountPath: /etc/souverix/tls, readOnly: true}
@@ -170,9 +170,9 @@ spec:
           configMap: {name: {{ $name }}}
         - name: keys
           secret: {secretName: {{ $own.keySecret }}, defaultMode: 0440}
-        {{- if $own.authoritySecret }}
+        {{- if $own.caSecret }}
         - name: authority
-          secret: {secretName: {{ $own.authoritySecret }}, defaultMode: 0440}
+          secret: {secretName: {{ $own.caSecret }}, defaultMode: 0440}
         {{- else }}
         - name: tls
           secret: {secretName: {{ $own.tlsSecret }}, defaultMode: 0440}

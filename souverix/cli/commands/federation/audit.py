@@ -53,11 +53,13 @@ def change_texts(entry: audit_pb2.AuditEntry) -> list[str]:
         for each in entry.record.changes
         if each.field
     ]
-    return [*texts, "(more changes are cut)"] if entry.record.changes_cut else texts
+    return [*texts, "(more changes are cut)"] if entry.record.changes_truncated else texts
 
 
 def _way(entry: audit_pb2.AuditEntry) -> str:
-    way = options.plain(enum_field_name(entry.record, "way")) if entry.record.way else "unknown"
+    way = (
+        options.plain(enum_field_name(entry.record, "origin")) if entry.record.origin else "unknown"
+    )
     return f"{way.removeprefix('declared-')} (declared)" if way.startswith("declared-") else way
 
 
@@ -71,7 +73,7 @@ COLUMNS: Columns = {
     "WHO": "record.principal",
     "ACTION": lambda entry: entry.record.verb or _action(entry),
     **columns_of("record.resource", "record.outcome"),
-    "WAY": _way,
+    "ORIGIN": _way,
     Wide("METHOD"): _action,
     Minor("FROM"): "record.source",
     Minor("DOMAIN"): "domain",
@@ -84,7 +86,7 @@ COLUMNS: Columns = {
 def _verdict(verdict: audit_pb2.StreamVerdict) -> str:
     if verdict.intact:
         return "intact"
-    return "incomplete" if verdict.HasField("gap") and not verdict.fault else "faulty"
+    return "incomplete" if verdict.HasField("gap") and not verdict.error else "faulty"
 
 
 UNAUDITED_WRITES: Columns = {
@@ -98,7 +100,7 @@ VERDICTS: Columns = {
     "EVENTS": "events",
     "REMOVED": "removed_events",
     "CHECKPOINTS": "seals",
-    "ERROR": "fault",
+    "ERROR": "error",
 }
 
 _DESCRIPTIONS = {
@@ -295,7 +297,7 @@ def verify(
     _present_verdicts(session, verdicts, summary)
     if summary is None:
         raise NotIntact("the verification ended without a summary", "run it again")
-    faulty = max(summary.faulty_streams, sum(_verdict(each) == "faulty" for each in verdicts))
+    faulty = max(summary.corrupt_streams, sum(_verdict(each) == "faulty" for each in verdicts))
     if faulty:
         raise NotIntact(
             f"{faulty} of {counted(summary.streams, 'stream')} not intact",
@@ -345,7 +347,7 @@ def _present_verdicts(
         )
         session.output.line(
             f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')},"
-            f" {summary.faulty_streams} faulty{incomplete}; head {summary.head_hash or '-'}"
+            f" {summary.corrupt_streams} faulty{incomplete}; head {summary.head_hash or '-'}"
         )
 
 
@@ -403,7 +405,7 @@ def _document(report: AuditReport) -> dict[str, object]:
                 "controller": each.stream.origin.controller,
                 "incarnation": each.stream.origin.incarnation,
                 "lane": each.stream.lane.name.lower(),
-                "standing": each.status.value,
+                "status": each.status.value,
                 "firstSequence": 1,
                 "provedSequence": each.proved,
                 "events": each.events,

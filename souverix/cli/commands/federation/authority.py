@@ -76,7 +76,7 @@ COLUMNS: Columns = {
     "SYNC": lambda domain: sync_strategy(domain.authority.record.sync),
     "STATE": _state,
 }
-CLAIMS = {"CONTROLLER": "controller", "CLAIM": "standing", "TERM": "term_path", "SINCE": "time"}
+CLAIMS = {"CONTROLLER": "controller", "CLAIM": "status", "TERM": "term_path", "SINCE": "time"}
 
 
 @verbs.get.command(

@@ -366,15 +366,15 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
         word(result, "outcome"),
         f"{counted(result.events_applied, 'event')} applied, {result.events_repeated} already known",
     ]
-    if result.refused_batches:
+    if result.rejected_batches:
         parts.append(
-            f"{counted(result.refused_batches, 'batch')} refused: see `get unapplied-batches`"
+            f"{counted(result.rejected_batches, 'batch')} refused: see `get unapplied-batches`"
         )
     if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
         parts += [f"missing {each}" for each in _missing(result)]
     session.output.line(*parts)
     for payload in result.payloads:
-        amount = f"{decimal(payload.held_bytes)} of {decimal(payload.size_bytes)} here"
+        amount = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} here"
         kind = "advisories" if payload.digest in result.feed_packs else "payload"
         session.output.note(f"{kind} {payload.digest}: {amount}")
 

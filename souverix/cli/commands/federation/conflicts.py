@@ -79,7 +79,7 @@ def describe_conflict(session: Session, name: str) -> None:
         rows += [("(current value)", *row) for row in _rows(comparison.current)]
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
-        output.line(f"changes are unknown: {comparison.merge_obstacle}")
+        output.line(f"changes are unknown: {comparison.merge_blocker}")
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
         resolution = comparison.resolution or "a later write superseded it"
         output.line(f"resolved: the winner above was provisional; {resolution}")
@@ -88,7 +88,7 @@ def describe_conflict(session: Session, name: str) -> None:
     if comparison.HasField("merged"):
         output.note(f"to keep both: {command} --keep-both")
     elif comparison.base_retained:
-        output.line(f"cannot keep both: {comparison.merge_obstacle}")
+        output.line(f"cannot keep both: {comparison.merge_blocker}")
     if conflict.aspect == aspect_names.AUTHORITY:
         output.note(
             f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER"

@@ -66,7 +66,7 @@ def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
             f"write it like '2026-12-20/2027-01-02 {_LOCAL_EMERGENCIES} holidays'",
         )
     return domain_pb2.ChangeFreeze(
-        begin_time=parse_time(begin),
+        start_time=parse_time(begin),
         end_time=parse_time(end),
         reason=reason,
         allows_local_emergencies=allows_emergencies,
@@ -188,9 +188,9 @@ DOMAINS = Resource(
             callback=_each(read_child_limit),
         ),
         option(
-            "--keep-data KIND",
+            "--restrict-data KIND",
             "Data that does not leave the domain. Repeatable. Replaces what was kept; 'none' keeps nothing.",
-            "kept_data",
+            "restricted_data",
             multiple=True,
             type=options.EnumChoice(data_policy_pb2.DataKind, also=("none",)),
             callback=_each(str),

@@ -61,7 +61,7 @@ def get_move(session: Session, domain: str) -> None:
 
 @click.command("move", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
-@option("--below DOMAIN", "The new parent.", "parent")
+@option("--new-parent DOMAIN", "The new parent.", "parent")
 @option("--as ID", "The id of the successor. It must be new.", "successor")
 @option("--reason TEXT", "The reason, for the audit log.")
 @option("--cancel", "Give the move up. This is possible until the successor exists.")
@@ -80,8 +80,8 @@ def move(session: Session, **given: Any) -> None:
     nodes follow by themselves. The move goes on if this command ends; repeat it to follow the move again.
 
     \b
-    souverixctl federation move zone-2 --below region-b --as zone-2b --dry-run
-    souverixctl federation move zone-2 --below region-b --as zone-2b --yes
+    souverixctl federation move zone-2 --new-parent region-b --as zone-2b --dry-run
+    souverixctl federation move zone-2 --new-parent region-b --as zone-2b --yes
     souverixctl federation move zone-2 --cancel
     souverixctl federation move zone-2 --close
     """
@@ -101,7 +101,9 @@ def move(session: Session, **given: Any) -> None:
         present_write(session, session.connection.call(close), f"the move of {domain} is closed")
         return
     if not (given["parent"] and given["successor"]):
-        raise BadInput("a move needs --below and --as", "name the new parent, and the successor")
+        raise BadInput(
+            "a move needs --new-parent and --as", "name the new parent, and the successor"
+        )
     request = move_pb2.StartMoveRequest()
     fill(request, given)
     preview = confirmation.dry_run(session, request)

@@ -63,7 +63,7 @@ def list_outages(session: Session, **given: Any) -> None:
 @verbs.describe.command("outage")
 @domain_argument
 @option(
-    "--began-by TIME",
+    "--started-before TIME",
     "The last outage that began by this time: 2026-02-27T03:45:00Z, or a DURATION ago. Default: the latest.",
     "time",
     type=time_ago,
@@ -79,7 +79,7 @@ def describe_outage(session: Session, **given: Any) -> None:
 
     \b
     souverixctl describe outage edge-zone-a1
-    souverixctl describe outage edge-zone-a1 --began-by 3d
+    souverixctl describe outage edge-zone-a1 --started-before 3d
     """
     request = outage_pb2.ExplainOutageRequest()
     fill(request, given)
@@ -104,7 +104,7 @@ def _show(session: Session, report: outage_pb2.ExplainOutageResponse) -> None:
         (False, f"{outage.controller} and below"),
         (True, f"{outage.parent_controller} and above"),
     ):
-        decisions = [each for each in report.decisions if each.above == is_above]
+        decisions = [each for each in report.decisions if each.upstream == is_above]
         heading(f"Decisions at {side}", decisions)
         for each in decisions:
             _show_decision(session, each)

@@ -217,7 +217,7 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
     return parts
 
 
-def _history_line(retention: controller_pb2.KeptHistory, domains: Container[str]) -> str:
+def _history_line(retention: controller_pb2.RetainedHistory, domains: Container[str]) -> str:
     """Describes how long history is kept. A domain that is not among `domains` may be a typing error."""
     subject = f"history of {retention.domain}" if retention.domain else "history"
     if retention.domain and retention.domain not in domains:
@@ -286,7 +286,7 @@ def status(session: Session, domain: str) -> None:
         for line in format_storage(controller_status.log_storage):
             session.output.line(line)
     domain_ids = {each.id for each in topology.domains}
-    for retention in controller_status.kept_history:
+    for retention in controller_status.retained_history:
         session.output.line(_history_line(retention, domain_ids))
     for payload in controller_status.missing_payloads:
         session.output.line(f"payload {payload.digest} is not here: {payload.reason}")

@@ -24,7 +24,7 @@ REPLICAS: Columns = {
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",
-    "LACKS CONTENT": "lacks_content",
+    "LACKS CONTENT": "missing_content",
 }
 
 

@@ -66,19 +66,19 @@ def _proved(artifact: artifact_pb2.Artifact) -> str:
 
 def _signers(artifact: artifact_pb2.Artifact) -> str:
     findings = artifact.verdict.findings
-    return ", ".join(dict.fromkeys(f.signer for f in findings if f.holds and f.signer))
+    return ", ".join(dict.fromkeys(f.signer for f in findings if f.valid and f.signer))
 
 
 def _marks(artifact: artifact_pb2.Artifact) -> str:
     marks = ["to be verified again"] if artifact.verdict_stale else []
     marks += ["held back"] if artifact.held_back else []
     marks += ["content missing"] if artifact.missing_content else []
-    marks += ["no way back"] if artifact.spec.no_way_back else []
+    marks += ["no way back"] if artifact.spec.irreversible_reason else []
     return ", ".join([*marks, *(["conflict"] if artifact.conflicted_aspects else [])])
 
 
-no_way_back_option = option(
-    "--no-way-back REASON",
+irreversible_reason_option = option(
+    "--irreversible-reason REASON",
     "Why a node that has run this release cannot return to an earlier one, such as 'it migrates the database'. Nodes"
     " then do not fall back from it, and no rollout undoes it. Empty: there is a way back.",
 )
@@ -103,9 +103,9 @@ ARTIFACTS = Resource(
         option("--component NAME", "Only artifacts of this component."),
         option("--component-version VERSION", "Only artifacts of this version.", "version"),
     ),
-    spec_options=(no_way_back_option,),
+    spec_options=(irreversible_reason_option,),
 )
-FINDINGS = columns_of("evidence", "holds", "reason", "signer", "proves", "message")
+FINDINGS = columns_of("evidence", "valid", "reason", "signer", "proves", "message")
 UNVERIFIED = {
     **columns_of("node", "domain", "component", "version", "verdict"),
     "ARTIFACT": lambda node: _state(node) if node.artifact else "",
@@ -114,7 +114,7 @@ UNVERIFIED = {
 
 ARTIFACTS.add_get("The table shows their verdicts.")
 ARTIFACTS.add_describe()
-ARTIFACTS.add_set("--no-way-back 'it migrates the database'")
+ARTIFACTS.add_set("--irreversible-reason 'it migrates the database'")
 ARTIFACTS.add_delete(
     "Nodes that run it are not changed, and its version can never name other content.",
     more=[option("--force", "Delete it although its version is declared or runs.")],
@@ -178,7 +178,7 @@ def certificates_in(path: str) -> list[bytes]:
     multiple=True,
 )
 @option("--no-upload", "Do not upload the payload: only its digest is declared.")
-@no_way_back_option
+@irreversible_reason_option
 @option("--purl PURL", "Package URL of the payload.")
 @option("--payload-uri URI", "Address from which the payload can be downloaded.")
 @option("--sbom FILE", "The SBOM: CycloneDX or SPDX 2.3, in JSON. It is uploaded.", "sbom_file")

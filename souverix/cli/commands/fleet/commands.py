@@ -100,7 +100,7 @@ NOT_SUCCEEDED = (
 FORECASTS: Columns = {
     "DOMAIN": "domain",
     "READY": "ready_count",
-    "HELD": "held_count",
+    "HELD": "blocked_count",
     "NOT CONNECTED": "waiting_count",
     "ISOLATED": "isolated_count",
     "IN MAINTENANCE": "maintenance_count",

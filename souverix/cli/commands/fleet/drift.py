@@ -260,7 +260,7 @@ def field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     """Returns the fields that differ, are unknown or are waived, as rows of FIELD_COLUMNS."""
     rows = [_field_row(each, each.impact) for each in drift.version_drifts]
     rows += [_field_row(each, "") for each in drift.config_drift.details]
-    rows += [_field_row(each, each.obstacle or each.impact) for each in drift.component_drifts]
+    rows += [_field_row(each, each.blocker or each.impact) for each in drift.component_drifts]
     if _is_other_policy(drift.policy_drift):
         rows.append(_field_row(drift.policy_drift, _policy_note(drift.policy_drift)))
     rows += [

@@ -49,7 +49,7 @@ OBSERVED = (
 
 
 def _standing(event: history_pb2.NodeEvent) -> str:
-    standing = enum_field_name(event, "standing").lower()
+    standing = enum_field_name(event, "status").lower()
     return f"{standing}, unconfirmed" if event.unconfirmed else standing
 
 
@@ -98,7 +98,7 @@ EVENTS: Columns = {
     "TIME": _time,
     "DOMAIN": "domain",
     "ASPECT": "aspect",
-    "STANDING": _standing,
+    "STATUS": _standing,
     "BY": "principal",
     Minor("AT"): "controller",
     Abridged("CONTENT"): event_content,
@@ -316,5 +316,5 @@ def _note_gaps(session: Session, reply: node_pb2.ListEventsResponse) -> None:
             f"events until {format_time(reply.incomplete_until_time)} may be missing: the log no longer has all of"
             " that time, or too much was written since"
         )
-    for domain in sorted({each.domain for each in reply.kept_data}):
+    for domain in sorted({each.domain for each in reply.restricted_data}):
         session.output.note(f"local events are kept in {domain} by its data policy")

@@ -74,7 +74,7 @@ TIMELINE_ASPECTS = (
     aspect_names.LINK_STATE,
     aspect_names.INVENTORY,
     aspect_names.AGENT_KEY,
-    aspect_names.RETURN_INCIDENT,
+    aspect_names.RECONNECT_INCIDENT,
     aspect_names.LOCAL_EVENT,
     *UNKNOWN_ASPECTS,
 )
@@ -201,15 +201,13 @@ def describe_node(
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(node), "")
     session.output.line(f"last known good: {_last_known_good(node)}")
-    obstacle = node.effective_desired_state.change_obstacle
-    if obstacle.reasons:
+    blocker = node.effective_desired_state.change_blocker
+    if blocker.reasons:
         end = (
-            f"; it may be from {format_time(obstacle.end_time)}"
-            if obstacle.end_time.seconds
-            else ""
+            f"; it may be from {format_time(blocker.end_time)}" if blocker.end_time.seconds else ""
         )
-        session.output.line(f"it must not be changed now: {'; '.join(obstacle.reasons)}{end}")
-    for restriction in node.kept_data:
+        session.output.line(f"it must not be changed now: {'; '.join(blocker.reasons)}{end}")
+    for restriction in node.restricted_data:
         session.output.line(
             f"{enum_field_name(restriction, 'kind').lower()} are kept in {restriction.domain} by its data policy"
         )

@@ -21,7 +21,7 @@ from souverix.cli.results import columns_of, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import BadInput, Refused
-from souverix.dial.limits import piece_bytes
+from souverix.dial.limits import chunk_bytes
 from souverix.manifest.archive import ReleaseFiles, read_archive
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.settings.options import option
@@ -43,9 +43,9 @@ SLOW_HANDSHAKE_S = 0.5
 # A larger download is an error of the controller. No image of a host comes near it.
 MAX_PAYLOAD_BYTES = 256 * 1024**3
 
-_RESUMABLE = ("UPLOAD_OFFSET", "UPLOAD_SILENT")
+_RESUMABLE = ("UPLOAD_OFFSET", "UPLOAD_STALLED")
 
-COLUMNS = columns_of("digest", "state", "held_bytes", "size_bytes", "uploaded", "reason")
+COLUMNS = columns_of("digest", "state", "stored_bytes", "size_bytes", "uploaded", "reason")
 
 
 @verbs.create.command("payload", short_help="Upload the content of an artifact.")
@@ -116,7 +116,7 @@ def _held_bytes(session: Session, digest: str) -> int:
     try:
         return session.connection.call(
             payload_pb2.GetPayloadRequest(digest=digest)
-        ).payload.held_bytes
+        ).payload.stored_bytes
     except Refused as refused:
         if refused.code is not StatusCode.PERMISSION_DENIED:
             raise
@@ -132,11 +132,11 @@ def _upload(
     upload = _PacedUpload(session, digest, file)
     stalls, held_before, moved_s = 0, -1, time.monotonic()
     while True:
-        held_bytes = _held_bytes(session, digest)
-        if held_bytes != held_before:
-            stalls, held_before, moved_s = 0, held_bytes, time.monotonic()
+        stored_bytes = _held_bytes(session, digest)
+        if stored_bytes != held_before:
+            stalls, held_before, moved_s = 0, stored_bytes, time.monotonic()
 
-        def pieces(offset: int = held_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
+        def pieces(offset: int = stored_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
@@ -149,11 +149,11 @@ def _upload(
         except Refused as refused:
             stalls += 1
             is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE
-            is_waiting = held_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
+            is_waiting = stored_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
             if not is_retryable or (stalls > MAX_BREAKS and not is_waiting):
                 raise
         else:
-            for replica, reason in sorted(reply.lacking_replicas.items()):
+            for replica, reason in sorted(reply.pending_replicas.items()):
                 session.output.warn(f"replica {replica} may not have it yet: {reason}")
             return reply.payload
 
@@ -170,9 +170,9 @@ class _PacedUpload:
     def pieces(self, offset: int) -> Iterator[tuple[int, bytes]]:
         """Yields the pieces from an offset on, each with its end. Stops if the link fails."""
         handshake_s = self._session.connection.handshake_s
-        size_bytes = piece_bytes(handshake_s, PIECE_BYTES)
+        size_bytes = chunk_bytes(handshake_s, PIECE_BYTES)
         # The first round is always small, because the controller may refuse the offset.
-        round_bytes = 2 * piece_bytes(handshake_s, MAX_FIRST_ROUND_BYTES)
+        round_bytes = 2 * chunk_bytes(handshake_s, MAX_FIRST_ROUND_BYTES)
         began, began_s, is_first = offset, time.monotonic(), True
         while data := os.pread(self._file.fileno(), size_bytes, offset):
             if offset - began >= round_bytes:

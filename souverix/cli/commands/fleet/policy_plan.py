@@ -36,7 +36,7 @@ def preview_write(
             name=policy.name, spec=after.spec if after else None
         )
         preview = session.connection.call(request)
-        problems = [*preview.obstacles, *(preview.warnings if shows_warnings else ())]
+        problems = [*preview.blockers, *(preview.warnings if shows_warnings else ())]
         _print(session, plan_lines(preview), problems, is_dry_run)
 
 
@@ -46,7 +46,7 @@ def preview_job(
     """Prints the plan of a new job for a dry run, or else only what may go wrong. Raises Refused."""
     preview = session.connection.call(job_pb2.PreviewJobRequest(name=job.name, spec=job.spec))
     lines = [*_rollout_lines(preview.plan, "runs on"), *_problem_lines(preview)]
-    _print(session, lines, [*preview.obstacles, *preview.warnings], is_dry_run)
+    _print(session, lines, [*preview.blockers, *preview.warnings], is_dry_run)
 
 
 def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
@@ -62,7 +62,7 @@ def plan_lines(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     if unexamined:
         yield f"warning: the plan includes {counted(unexamined, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
-        if source := effect.overruled_by:
+        if source := effect.overridden_by:
             sources = {"node": "a node override", "supply": "the supply policy"}
             winner = sources.get(source) or f"policy {options.short_name(source)}"
             yield f"overridden: {effect.field} on {counted(effect.node_count, 'node')}, by {winner}"
@@ -91,7 +91,7 @@ def _print(
 def _problem_lines(
     preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse,
 ) -> Iterator[str]:
-    yield from (f"obstacle: {obstacle}" for obstacle in preview.obstacles)
+    yield from (f"blocker: {blocker}" for blocker in preview.blockers)
     yield from (f"warning: {warning}" for warning in preview.warnings)
 
 

@@ -34,7 +34,7 @@ def _remaining(replay: reconnect_pb2.Reconnect) -> str:
 
 COLUMNS: Columns = {
     **columns_of("node", "domain", "state"),
-    Minor("STARTED"): "begin_time",
+    Minor("STARTED"): "start_time",
     "DONE": lambda replay: str(_done(replay)),
     "TOTAL": "reports_total",
     "PERCENT": _percent,

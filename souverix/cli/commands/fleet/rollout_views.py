@@ -30,7 +30,7 @@ DOMAIN_COLUMNS: Columns = {
     "RETURNED": "returned",
     "IN USE": "used",
     "SILENT": "silent",
-    "LACKING": "lacking",
+    "NEEDED": "needed",
     "MARKS": lambda domain: "unreachable" if domain.unreachable else "",
 }
 NODE_COLUMNS: Columns = {

@@ -77,7 +77,7 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
     reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
     if wait and not given["validate_only"]:
         timeout_s = seconds_of(given["wait_timeout"])
-        _wait(session, name, reply.demand_time.ToNanoseconds(), timeout_s)
+        _wait(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
     else:
         present_write(
             session, reply, f"requested a new statement from node {options.short_name(name)}"
@@ -157,13 +157,13 @@ add_edit(POLICIES)
     "What happens after a failure. Default: attention.",
     type=options.EnumChoice(attestation_pb2.FailureAction),
 )
-@option("--nothing-expected", "Declare that the domain expects nothing.")
+@option("--empty-policy", "Declare that the domain expects nothing.")
 @options.change_options
 def set_policy(
     session: Session,
     name: str,
     allowed: tuple[str, ...],
-    nothing_expected: bool,
+    empty_policy: bool,
     secure_boot: bool,
     released_kernel: bool,
     **given: Any,
@@ -179,12 +179,9 @@ def set_policy(
     souverixctl set attestation-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
     souverixctl set attestation-policy region-a --secure-boot --released-kernel
     """
-    if (
-        bool(given["pinned_registers"] or allowed or secure_boot or released_kernel)
-        == nothing_expected
-    ):
+    if bool(given["pinned_registers"] or allowed or secure_boot or released_kernel) == empty_policy:
         raise BadInput(
-            "give either registers or --nothing-expected",
+            "give either registers or --empty-policy",
             "name registers with --pin or --allow, or give --secure-boot or --released-kernel",
         )
     request = attestation_pb2.UpdateAttestationPolicyRequest()
@@ -222,7 +219,7 @@ def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> N
     while True:
         reply = _read(session, name)
         entry = reply.attestation.attestation
-        if entry.HasField("demand_time") and entry.demand_time.ToNanoseconds() >= requested_ns:
+        if entry.HasField("trigger_time") and entry.trigger_time.ToNanoseconds() >= requested_ns:
             break
         if time.monotonic() >= deadline_s:
             id = options.short_name(name)
@@ -232,7 +229,7 @@ def _wait(session: Session, name: str, requested_ns: int, timeout_s: float) -> N
             )
         time.sleep(POLL_INTERVAL_S)
     present(session, reply, lambda: _show(session, reply.attestation))
-    if entry.reason == "NOTHING_EXPECTED":
+    if entry.reason == "EMPTY_POLICY":
         raise ClientError(
             f"node {options.short_name(name)} is UNKNOWN: nothing says what is expected of it",
             "declare that with `souverixctl set attestation-policy`",
@@ -258,10 +255,10 @@ def _proved(attestation: attestation_pb2.Attestation) -> Iterator[str]:
     elif attestation.binding.evidence:
         yield "Proved by the node's TPM:"
     else:
-        yield "Proved by the node's TPM, which could be a simulator (no list, maker or person confirms it):"
+        yield "Proved by the node's TPM, which could be a simulator (no list, manufacturer or person confirms it):"
     yield f"  boots          {tpm.counters.reset_count}"
-    if tpm.HasField("step_back"):
-        yield f"  counters       stepped back {age(tpm.step_back, 'time')} ago: a clone, or a snapshot"
+    if tpm.HasField("counter_regression"):
+        yield f"  counters       stepped back {age(tpm.counter_regression, 'time')} ago: a clone, or a snapshot"
     yield f"  boot log       {enum_field_name(boot, 'log_state')}: {boot.message}"
     secure_boot = enum_field_name(boot, "secure_boot").lower() if boot.secure_boot else "unknown"
     yield f"  secure boot    {secure_boot}"

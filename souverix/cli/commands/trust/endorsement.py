@@ -1,4 +1,4 @@
-"""The TPMs that a domain knows: its list of endorsement keys, and the makers that it trusts."""
+"""The TPMs that a domain knows: its list of endorsement keys, and the manufacturers that it trusts."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def import_keys(
     key_column: str | None,
     **given: Any,
 ) -> None:
-    """Import a maker's list of TPMs. Each can then enroll without a token, as the node that its line names.
+    """Import a manufacturer's list of TPMs. Each can then enroll without a token, as the node that its line names.
 
     A key is its SHA-256 fingerprint, or the public key or its certificate in PEM or base64. The optional columns
     "domain", "tags" and "label.NAME" set the domain, tags and labels of a new node. Other columns are ignored.
@@ -187,33 +187,33 @@ def _certificates(
     return "".join(each.public_bytes(Encoding.PEM).decode() for each in found) or None
 
 
-MAKERS = Resource(
-    message=endorsement_pb2.TpmMaker,
-    noun="TPM maker",
-    plural="TPM makers",
-    word="tpm-maker",
-    names="domains/*/tpm-makers/*",
+MANUFACTURERS = Resource(
+    message=endorsement_pb2.TpmManufacturer,
+    noun="TPM manufacturer",
+    plural="TPM manufacturers",
+    word="tpm-manufacturer",
+    names="domains/*/tpm-manufacturers/*",
     example="global/acme",
     columns={
-        "MAKER": scoped_id,
-        "ROOTS": lambda maker: "; ".join(sorted(maker.roots.values())),
+        "MANUFACTURER": scoped_id,
+        "ROOTS": lambda manufacturer: "; ".join(sorted(manufacturer.roots.values())),
         Minor("TRUSTED BY"): "update_principal",
         "AGE": "update_time",
     },
     spec_options=(
         option(
             "--certificates FILE",
-            "All roots and intermediate authorities of the maker, in PEM or DER. Repeatable.",
+            "All roots and intermediate authorities of the manufacturer, in PEM or DER. Repeatable.",
             type=options.FILE,
             multiple=True,
             callback=_certificates,
         ),
     ),
 )
-MAKERS.add_get(
-    "A maker's certificate proves that a TPM is real, in its domain and below. It admits no node."
+MANUFACTURERS.add_get(
+    "A manufacturer's certificate proves that a TPM is real, in its domain and below. It admits no node."
 )
-MAKERS.add_describe()
-MAKERS.add_create("--certificates root.pem --certificates intermediates.pem")
-MAKERS.add_set("--certificates root.pem --certificates intermediates.pem")
-MAKERS.add_delete("Nodes with its TPMs stay enrolled, but it no longer vouches for them.")
+MANUFACTURERS.add_describe()
+MANUFACTURERS.add_create("--certificates root.pem --certificates intermediates.pem")
+MANUFACTURERS.add_set("--certificates root.pem --certificates intermediates.pem")
+MANUFACTURERS.add_delete("Nodes with its TPMs stay enrolled, but it no longer vouches for them.")

@@ -1,4 +1,4 @@
-"""Reads a maker's list of endorsement keys from CSV."""
+"""Reads a manufacturer's list of endorsement keys from CSV."""
 
 from __future__ import annotations
 

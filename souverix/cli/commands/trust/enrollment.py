@@ -59,13 +59,13 @@ TOKENS = Resource(
 
 
 def _reason(enrollment: enrollment_pb2.Enrollment) -> str:
-    """Returns the reason of the decision. For a TPM, also its node and maker, and why it waits."""
+    """Returns the reason of the decision. For a TPM, also its node and manufacturer, and why it waits."""
     tpm = enrollment.tpm
     if not tpm.endorsement_key:
         return enrollment.reason
     is_pending = enrollment.stage == enrollment_pb2.ENROLLMENT_STAGE_PENDING
     reason = tpm.wait_reason if is_pending else enrollment.reason
-    return f"TPM for {tpm.node}, maker {tpm.maker or 'not proved'}" + (
+    return f"TPM for {tpm.node}, manufacturer {tpm.manufacturer or 'not proved'}" + (
         f": {reason}" if reason else ""
     )
 

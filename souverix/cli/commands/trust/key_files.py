@@ -67,7 +67,7 @@ def generate(session: Session, uri: str, out: Path) -> None:
 def import_(session: Session, file: str, uri: str, passphrase: bytes | None, out: Path) -> None:
     """Copy the key in FILE into a PKCS#11 token, and test it there. It stays the same key, so nothing is rotated.
 
-    FILE is not changed. The setting authority.key does the same for the key of a running controller.
+    FILE is not changed. The setting ca.key does the same for the key of a running controller.
 
     \b
     souverixctl pki key import old.pem --key-uri 'pkcs11:token=hsm;object=old?module-path=/opt/hsm.so' --out old.key
@@ -75,7 +75,9 @@ def import_(session: Session, file: str, uri: str, passphrase: bytes | None, out
     require_new(out.parent, out.name)
     target, key = KeyUri.parse(uri), private_key(file, passphrase)
     if isinstance(key, NamedKey):
-        raise BadInput("the key is in a PKCS#11 token already", "copy it with the maker's tools")
+        raise BadInput(
+            "the key is in a PKCS#11 token already", "copy it with the manufacturer's tools"
+        )
     write_file(out, import_key(key, target, ask_pin).reference, private=True, replace=False)
     session.output.note(
         f"{target.name} signs: use {out} from now on, and erase {file} and its copies"

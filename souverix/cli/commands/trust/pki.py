@@ -90,14 +90,14 @@ group = Verbs(
     "\b\n"
     "On an offline machine, once:\n"
     "  souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root\n"
-    "  souverixctl pki issue-ca global --authority root --out ca-global\n"
+    "  souverixctl pki issue-ca global --ca-dir root --out ca-global\n"
     "On the machine of a region (its key never leaves it):\n"
-    "  souverixctl pki request --authority-key --new-passphrase-file passphrase.txt --out ca-region-a\n"
+    "  souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a\n"
     "On the machine with the authority above:\n"
-    "  souverixctl pki issue-ca region-a --authority ca-global --csr request.csr --out for-region-a\n"
+    "  souverixctl pki issue-ca region-a --ca-dir ca-global --csr request.csr --out for-region-a\n"
     "A certificate for a controller with this address, and one for a person:\n"
-    "  souverixctl pki issue controller region-a-control --authority ca-region-a --ip 192.0.2.7 --out tls\n"
-    "  souverixctl pki issue user alice --authority ca-region-a --out alice\n"
+    "  souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls\n"
+    "  souverixctl pki issue user alice --ca-dir ca-region-a --out alice\n"
     "  souverixctl pki inspect tls\n",
     commands=[
         revoke,
@@ -128,7 +128,7 @@ def _parse_life(text: str) -> timedelta:
 
 
 _authority_option = option(
-    "--authority DIR",
+    "--ca-dir DIR",
     f"Directory of the issuing authority: {AUTHORITY_KEY_FILE}, {AUTHORITY_FILE}, {ROOTS_FILE}.",
     "above",
     type=FILE,
@@ -216,7 +216,7 @@ def init(
 
 
 @group.command("request")
-@option("--authority-key", "The key is for an authority.", "is_authority")
+@option("--ca-key", "The key is for an authority.", "is_authority")
 @_new_passphrase_option
 @_out_option
 @_key_option
@@ -234,12 +234,12 @@ def request(
     the key.
 
     \b
-    souverixctl pki request --authority-key --new-passphrase-file passphrase.txt --out ca-region-a
+    souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a
     """
     name = AUTHORITY_KEY_FILE if is_authority else "key.pem"
     require_new(out, name, REQUEST_FILE)
     if key_uri and not is_authority:
-        raise BadInput("--key-uri is only for the key of an authority", "add --authority-key")
+        raise BadInput("--key-uri is only for the key of an authority", "add --ca-key")
     key = _new_key(key_uri, new_passphrase)
     signed = new_request(key)
     make_directory(out)
@@ -254,14 +254,14 @@ def request(
 @_passphrase_option
 @_csr_option
 @option(
-    "--also-names DNS",
+    "--permit-dns DNS",
     "DNS domain in which the authority may name servers, in addition to its own. Repeatable. The authorities"
     " above must allow it too.",
     multiple=True,
 )
 @option("--no-delegate", "The authority can issue no authorities for domains below.")
 @option(
-    "--life DURATION",
+    "--lifetime DURATION",
     f"How long the certificate is valid; never longer than its issuer. Default: {AUTHORITY_LIFETIME.days}d.",
     type=_parse_life,
 )
@@ -275,21 +275,21 @@ def issue_ca(
     above: Path,
     passphrase: bytes | None,
     public_key: EllipticCurvePublicKey | None,
-    also_names: Sequence[str],
+    permit_dns: Sequence[str],
     no_delegate: bool,
-    life: timedelta | None,
+    lifetime: timedelta | None,
     new_passphrase: bytes | None,
     out: Path,
 ) -> None:
     """Issue the authority of a domain, with the authority of its parent domain.
 
-    You can use the new directory as --authority. With --csr, it does not contain the private key, which stays with
+    You can use the new directory as --ca-dir. With --csr, it does not contain the private key, which stays with
     its owner.
 
     \b
-    souverixctl pki issue-ca global --authority root --out ca-global
-    souverixctl pki issue-ca region-a --authority ca-global --out ca-region-a
-    souverixctl pki issue-ca edge-zone-a1 --authority ca-region-a --out ca-edge-zone-a1 --no-delegate
+    souverixctl pki issue-ca global --ca-dir root --out ca-global
+    souverixctl pki issue-ca region-a --ca-dir ca-global --out ca-region-a
+    souverixctl pki issue-ca edge-zone-a1 --ca-dir ca-region-a --out ca-edge-zone-a1 --no-delegate
     """
     require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
     if key_uri and public_key:
@@ -300,8 +300,8 @@ def issue_ca(
         public_key or key.public_key(),
         domain,
         _now(),
-        life=life or AUTHORITY_LIFETIME,
-        also_names=also_names,
+        life=lifetime or AUTHORITY_LIFETIME,
+        permit_dns=permit_dns,
         may_delegate=not no_delegate,
     )
     make_directory(out)
@@ -323,7 +323,7 @@ def issue_ca(
 )
 @option("--ip ADDRESS", "IP address of a controller or relay. Repeatable.", multiple=True)
 @option(
-    "--life DURATION",
+    "--lifetime DURATION",
     "How long the certificate is valid; never longer than its issuer. Default: 7d for controllers and users, 24h"
     " for nodes and relays.",
     type=_parse_life,
@@ -339,7 +339,7 @@ def issue(
     public_key: EllipticCurvePublicKey | None,
     dns: Sequence[str],
     ip: Sequence[str],
-    life: timedelta | None,
+    lifetime: timedelta | None,
     replace: bool,
     out: Path,
 ) -> None:
@@ -351,9 +351,9 @@ def issue(
     that are already trusted in the directory stay trusted, beside those of the authority.
 
     \b
-    souverixctl pki issue controller region-a-control --authority ca-region-a --ip 192.0.2.7 --out tls
-    souverixctl pki issue node gw-7 --authority ca-edge-zone-a1 --csr gw-7.csr --out for-gw-7
-    souverixctl pki issue user alice --authority ca-global --life 12h --out alice
+    souverixctl pki issue controller region-a-control --ca-dir ca-region-a --ip 192.0.2.7 --out tls
+    souverixctl pki issue node gw-7 --ca-dir ca-edge-zone-a1 --csr gw-7.csr --out for-gw-7
+    souverixctl pki issue user alice --ca-dir ca-global --lifetime 12h --out alice
     """
     file_name = CHAIN_FILE if public_key else IDENTITY_FILE
     if not replace:
@@ -365,7 +365,7 @@ def issue(
         Kind(kind),
         name,
         _now(),
-        life=life,
+        life=lifetime,
         servers=ServerNames(dns, ip) if dns or ip else None,
     )
     chain = (certificate, *issuer.intermediates)

@@ -56,7 +56,7 @@ group = Verbs(
     "\b\n"
     "On a machine without a network, with both keys:\n"
     "  souverix-controller keygen --out root-2.pem\n"
-    "  souverixctl pki root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
+    "  souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
     " root-chain.bin\n"
     "At the root's controller, as fleet-admin:\n"
     "  souverixctl pki root publish root-chain.bin\n"
@@ -67,7 +67,7 @@ _chain = click.argument("file", metavar="FILE", type=options.FILE)
 _file = partial(option, type=options.FILE)
 
 
-@group.command("succeed", short_help="Sign that a new root key follows the old one. Works offline.")
+@group.command("rotate", short_help="Sign that a new root key follows the old one. Works offline.")
 @_file(
     "--genesis FILE",
     "The federation's bootstrap record, written by `souverix-controller genesis`.",
@@ -77,7 +77,7 @@ _file = partial(option, type=options.FILE)
 @option("--new-key FILE", "Private key of the new root, or its pkcs11: URI.", required=True)
 @_file("--chain FILE", "The present chain of roots. Default: none, for the first rotation.")
 @_file("--out FILE", "File for the new chain. An existing file is not overwritten.", required=True)
-def succeed(
+def rotate(
     session: Session, genesis: Path, old_key: str, new_key: str, chain: Path | None, out: Path
 ) -> None:
     """Add a new root to the chain of roots, signed by the old and the new key, and print the new root's public key.
@@ -85,7 +85,7 @@ def succeed(
     Do this on a machine without a network. The file that it writes is public. It has no effect until you publish it.
 
     \b
-    souverixctl pki root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
+    souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
     """
     bootstrap_record = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
     before: Sequence[signing_key_pb2.RootSuccession] = ()

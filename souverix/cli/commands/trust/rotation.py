@@ -65,7 +65,7 @@ _domain = click.argument("domain", metavar="DOMAIN")
 _wait = options.wait_timeout_option("2m")
 _signer_options = combined(
     option(
-        "--authority DIR",
+        "--ca-dir DIR",
         "Directory of the authority above, if no controller has it. For the root's domain: that of the root.",
         "above",
         type=options.FILE,
@@ -106,9 +106,9 @@ _step_options = combined(
     type=passphrase_in,
 )
 @option(
-    "--stolen-since TIME",
+    "--compromised-since TIME",
     "The old key was stolen, at the earliest at this time, or this DURATION ago. Its certificates are refused at once.",
-    "stolen_time",
+    "compromise_time",
     type=time_ago,
 )
 @_force
@@ -129,18 +129,18 @@ def start(
 
     \b
     souverixctl pki rotation start edge-zone-a1
-    souverixctl pki rotation start global --authority offline
-    souverixctl pki rotation start global --authority offline --new-root offline-next
+    souverixctl pki rotation start global --ca-dir offline
+    souverixctl pki rotation start global --ca-dir offline --new-root offline-next
     """
     domain, request = given["domain"], rotation_pb2.StartRotationRequest()
     signer = None if above is None else open_authority(above, passphrase)
     if next_root is not None:
         if signer is None:
-            raise BadInput("the present root must sign its successor", "add --authority DIR")
+            raise BadInput("the present root must sign its successor", "add --ca-dir DIR")
         successor = open_authority(next_root, next_passphrase)
         present_authority = parse_der(_status(session, domain).certificates[0])
         request.new_root.succession.CopyFrom(sign_succession(signer, successor.certificate))
-        request.new_root.authority = to_der(
+        request.new_root.ca_certificate = to_der(
             successor.issue_successor(present_authority.public_key(), present_authority, _now())
         )
     reply = send(session, request, given)
@@ -180,13 +180,13 @@ def sign(
     """Give the new authority of a rotation its certificate. This is needed if no controller has the authority above.
 
     \b
-    souverixctl pki rotation sign global --authority offline
+    souverixctl pki rotation sign global --ca-dir offline
     souverixctl pki rotation sign global --request-out request.csr
     souverixctl pki rotation sign global --certificate signed/ca.pem
     """
     domain = given["domain"]
     if [above, request_out, certificates].count(None) != 2:
-        raise BadInput("give one of --authority, --request-out and --certificate")
+        raise BadInput("give one of --ca-dir, --request-out and --certificate")
     if request_out is not None:
         request = _requested(session, domain, wait_timeout).request
         write_file(request_out, request, private=False, replace=False)
@@ -350,7 +350,9 @@ def _summary(rotation: Rotation) -> str:
         return f"the authority of {rotation.domain} was never rotated"
     what = "the root" if state.replaces_root else f"the authority of {rotation.domain}"
     why = (
-        f", stolen since {format_time(state.stolen_time)}" if state.HasField("stolen_time") else ""
+        f", stolen since {format_time(state.compromise_time)}"
+        if state.HasField("compromise_time")
+        else ""
     )
     return f"rotation of {what}{why}: {enum_field_name(state, 'phase')}"
 
@@ -363,7 +365,7 @@ def _show(session: Session, rotation: Rotation) -> None:
         certificate = parse_der(der)
         state = "in use" if der == rotation.certificates[0] else "accepted"
         if der in withdrawn:
-            state = "stolen" if withdrawn[der].HasField("stolen_time") else "withdrawn"
+            state = "stolen" if withdrawn[der].HasField("compromise_time") else "withdrawn"
         kind = "root" if identity_of(certificate).is_root else "authority"
         until = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
         rows.append([kind, state, until, fingerprint(certificate)])

@@ -85,7 +85,7 @@ _key_options = combined(
 )
 @option("--digest DIGEST", "In its place, the digest of the release, such as that of an image.")
 @option(
-    "--back-from N",
+    "--rollback-from N",
     "Permit nodes whose highest counter is at most N to go back to this release.",
     type=_COUNTER,
 )
@@ -96,21 +96,21 @@ def create_statement(
     component: str,
     version: str,
     counter: int,
-    back_from: int | None,
+    rollback_from: int | None,
     key_file: str,
     passphrase: bytes | None,
     out: Path,
     **content: Any,
 ) -> None:
     """Raises `BadInput`, `FilesUnusable` and `OSError`."""
-    if back_from is not None and back_from <= counter:
+    if rollback_from is not None and rollback_from <= counter:
         raise BadInput(
-            f"--back-from {back_from} is not above the counter {counter}",
+            f"--rollback-from {rollback_from} is not above the counter {counter}",
             "give the counter of the release that nodes go back from",
         )
     digest = _release_digest(**content)
     release = ReleaseStatement(
-        component=component, version=version, counter=counter, back_from=back_from or 0
+        component=component, version=version, counter=counter, rollback_from=rollback_from or 0
     )
     document = sign_release(release, digest, private_key(key_file, passphrase))
     write_file(out, document, private=False, replace=False)
@@ -144,7 +144,7 @@ group = Verbs(
     "A node takes the next generation of its pins if enough signers of the present one have signed it.\n\n"
     "\b\n"
     "Each signer, on a machine without a network:\n"
-    "  souverixctl pki pins sign pins-2.toml --follows pins-1.toml --signing-key alice.pem --out pins-2.json\n"
+    "  souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json\n"
     "Then, as an administrator:\n"
     "  souverixctl pki pins publish pins-2.json --domain global",
 )
@@ -152,27 +152,27 @@ group = Verbs(
 
 @group.command("sign", short_help="Sign the next generation of pins. Works offline.")
 @click.argument("file", metavar="FILE", type=options.FILE)
-@_file("--follows FILE", "The generation before.", required=True)
+@_file("--previous FILE", "The generation before.", required=True)
 @_key_options
 @_file("--out FILE", "The succession. If it exists, the signature is added to it.", required=True)
 def sign_pins(
-    session: Session, file: Path, follows: Path, key_file: str, passphrase: bytes | None, out: Path
+    session: Session, file: Path, previous: Path, key_file: str, passphrase: bytes | None, out: Path
 ) -> None:
     """Sign the pins in FILE as the successor of others, and say how many signatures are still missing.
 
     \b
-    souverixctl pki pins sign pins-2.toml --follows pins-1.toml --signing-key alice.pem --out pins-2.json
+    souverixctl pki pins sign pins-2.toml --previous pins-1.toml --signing-key alice.pem --out pins-2.json
     """
     text, new = _read(file, lambda data: (data, read_pins(data)))
-    old = _read(follows, read_pins)
+    old = _read(previous, read_pins)
     if not old.precedes(new):
         raise BadInput(
-            f"{file} does not follow {follows}",
+            f"{file} does not follow {previous}",
             f'it needs name = "{old.name}" and generation = {old.generation + 1}',
         )
     key = private_key(key_file, passphrase)
     if not any(each.signs_pins and each.key == key.public_key() for each in old.signers.values()):
-        raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {follows}")
+        raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {previous}")
     signed = Envelope(SUCCESSION_TYPE, text, ())
     if out.exists():
         signed, _ = _read(out, read_succession)

@@ -22,8 +22,8 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
     async with tree_in(tmp_path / "tree", monkeypatch) as tree:
         before, settings = tree.credentials(REGION).authorities, tree.federation.config_path(REGION)
         await tree.stop(REGION)
-        setting = f'[authority]\nkey = "{hsm.uri("region")}"'
-        settings.write_text(settings.read_text().replace("[authority]", setting))
+        setting = f'[ca]\nkey = "{hsm.uri("region")}"'
+        settings.write_text(settings.read_text().replace("[ca]", setting))
         await tree.start(REGION)
         host = tree.hosts[REGION]
         issuer, store = host.issuer, host.replica.keys.store

@@ -94,7 +94,7 @@ async def test_no_change_of_keys_goes_without_an_item(site: Site) -> None:
 async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> None:
     node = await site.bound()
     key = hashlib.sha256(site.binding().attestation_key).digest()
-    found = attestation_pb2.NodeAttestation(public_key=key, tpm={"step_back": {}})
+    found = attestation_pb2.NodeAttestation(public_key=key, tpm={"counter_regression": {}})
     await site.zone.replica.journal().submit(
         lambda p: p.write(DOMAIN, "nodes/n1", ATTESTATION, found, principal="user:test")
     )
@@ -106,7 +106,9 @@ async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> 
     assert not await node.enroll()
 
 
-async def test_the_maker_of_a_lower_domain_vouches_for_no_node_outside_it(site: Site) -> None:
+async def test_the_manufacturer_of_a_lower_domain_vouches_for_no_node_outside_it(
+    site: Site,
+) -> None:
     spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
     await site.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="hall", spec=spec))
     node = await site.in_files()

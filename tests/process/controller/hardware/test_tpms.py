@@ -201,11 +201,11 @@ async def test_strangers_wait_within_bounds_and_take_no_name(
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
-    await refused(genuine.enroll(claim=bare), "TPMs of unknown makers wait")
+    await refused(genuine.enroll(claim=bare), "TPMs of unknown manufacturers wait")
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
-    assert {each.name: (each.node, each.tpm.maker) for each in shown} == {
+    assert {each.name: (each.node, each.tpm.manufacturer) for each in shown} == {
         forger.enrollment: ("n2", ""),
         genuine.enrollment: ("n2", "acme"),
     }
@@ -214,7 +214,7 @@ async def test_strangers_wait_within_bounds_and_take_no_name(
     await genuine.approve()
     await forger.approve()
     assert not await genuine.enroll()
-    assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_MAKER
+    assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_MANUFACTURER
     await refused(forger.enroll(), "is taken")
 
 
@@ -312,7 +312,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     assert not await node.link()
     await refused(copy.enroll(), "runs elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
-    assert site.zone.audited("enrollment.clone_found")
+    assert site.zone.audited("enrollment.clone_detected")
     await refused(copy.approve(), "would lock out")
     await site.stub.RejectEnrollment(
         enrollment_pb2.RejectEnrollmentRequest(name=copy.enrollment, reason="stolen")

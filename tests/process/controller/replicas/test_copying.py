@@ -38,7 +38,7 @@ async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: R
     second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
-    assert not (await upload(stub, payload)).lacking_replicas
+    assert not (await upload(stub, payload)).pending_replicas
     assert second.payloads.store.kept() == {sha256_digest(payload): len(payload)}
     await stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     assert second.blobs.digests() == [sha256_digest(SBOM)]
@@ -68,7 +68,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
         for data in (b"deleted", b"uploaded again"):
             await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
         for data in (b"uploaded again", b"new"):
-            assert list((await upload(stub, data)).lacking_replicas) == ["r2"]
+            assert list((await upload(stub, data)).pending_replicas) == ["r2"]
     await replicas.hosts["r1"].blobs.put(sha256_digest(b"chunk"), b"chunk", "zone")
     await replicas.stop("r1")  # It forgets its additions.
 
@@ -98,9 +98,9 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
     monkeypatch.setattr(content, "NOTICE_AFTER_S", 0)
     with monkeypatch.context() as patched:
         patched.setattr(second.payloads.store, "make_room", refuse)
-        assert (await upload(stub, b"large")).lacking_replicas == {"r2": "the disk is full"}
+        assert (await upload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-        assert [each.lacks_content for each in listed.replicas] == ["", "the disk is full"]
+        assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
         assert messages() == ["replica r2 may lack blobs or payloads that r1 has: the disk is full"]
     await until(lambda: not messages(), "the copy")
     assert list(second.payloads.store.kept()) == [sha256_digest(b"large")]
@@ -112,8 +112,8 @@ async def test_a_deletion_makes_room_at_a_replica_that_is_full(
     store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
     await replicas.in_step("r1")
     monkeypatch.setattr(store, "_max_bytes", 5)
-    assert not (await upload(stub, b"old")).lacking_replicas
-    assert (await upload(stub, b"new")).lacking_replicas
+    assert not (await upload(stub, b"old")).pending_replicas
+    assert (await upload(stub, b"new")).pending_replicas
     await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(b"old")))
     await until(lambda: list(store.kept()) == [sha256_digest(b"new")], "the copy")
 
@@ -132,7 +132,7 @@ async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payl
     await until(uploading.done, "the acknowledgement")
     assert uploading.result().sbom.digest == sha256_digest(SBOM)
     listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-    assert [each.lacks_content for each in listed.replicas] == ["", "it does not ask for copies"]
+    assert [each.missing_content for each in listed.replicas] == ["", "it does not ask for copies"]
 
 
 async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
@@ -205,5 +205,5 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
     second.replica.keys.store.write_identity(to_pem(key), chain)
 
     await until(lambda: set(expiries) == {chain[0].not_valid_after_utc}, "the new certificate")
-    assert not (await upload(replicas.stubs["r1"], b"payload")).lacking_replicas
+    assert not (await upload(replicas.stubs["r1"], b"payload")).pending_replicas
     assert "failed to copy" not in caplog.text

@@ -124,7 +124,7 @@ def test_a_bad_first_configuration_is_taken_away_also_without_a_version(tmp_path
 
 def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
     node = Node(tmp_path)
-    target = replace(node.release("2"), no_way_back="it migrates the data")
+    target = replace(node.release("2"), irreversible_reason="it migrates the data")
     node.want(target)
     node.reach(State.SOAKING)
     node.want(replace(target, config='{"bad":1}', attempt="b"))

@@ -89,7 +89,7 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
                 "spec": {
                     "freezes": [
                         {
-                            "begin_time": "2020-01-01T00:00:00Z",
+                            "start_time": "2020-01-01T00:00:00Z",
                             "end_time": "2099-01-01T00:00:00Z",
                             "reason": "audit",
                         }

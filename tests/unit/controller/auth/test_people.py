@@ -69,12 +69,12 @@ def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) 
 
 def test_a_token_is_for_one_domain(region: Region) -> None:
     token = sign_token(region.leaf(), "region-b", region.now)
-    assert region.refusal(token) == "TOKEN_FOR_ANOTHER_AUDIENCE"
+    assert region.refusal(token) == "TOKEN_AUDIENCE_MISMATCH"
 
 
 def test_machines_and_strangers_are_refused(region: Region) -> None:
     machine = sign_token(region.leaf(kind=Kind.NODE), "region-a", region.now)
-    assert region.refusal(machine) == "TOKEN_NAMES_NOBODY"
+    assert region.refusal(machine) == "TOKEN_IDENTITY_MISSING"
     stranger = sign_token(region.leaf("region-b"), "region-a", region.now)
     assert region.refusal(stranger) == "CERTIFICATE_ISSUER_UNKNOWN"
     assert region.refusal("eyJhbGciOiJFUzI1NiJ9.e30.") == "TOKEN_ISSUER_UNKNOWN"
@@ -109,8 +109,8 @@ def test_a_token_cannot_live_longer_or_choose_its_algorithm(region: Region) -> N
 
     assert (
         region.refusal(signed(held.key, "ES256", {"exp": claims["exp"] + 1}))
-        == "TOKEN_LIFE_TOO_LONG"
+        == "TOKEN_LIFETIME_TOO_LONG"
     )
     shared = base64.b64encode(to_der(held.leaf))
-    assert region.refusal(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_REFUSED"
-    assert region.refusal(signed("", "none", {})) == "TOKEN_ALGORITHM_REFUSED"
+    assert region.refusal(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
+    assert region.refusal(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"

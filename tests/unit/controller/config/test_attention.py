@@ -43,7 +43,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
     section = load(
         tmp_path,
         """
-        group_above = 5
+        group_threshold = 5
         waiver_notice_s = 60
         age_cap = 10
         [attention.severities]
@@ -56,7 +56,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
         weight = 2
         """,
     )
-    assert section.group_above == 5
+    assert section.group_threshold == 5
     assert section.limits().waiver_notice_s == 60.0
     weights = section.weights()
     assert weight_of(weights, NODE_AUTONOMOUS) == 0
@@ -69,7 +69,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
     ("text", "named"),
     [
         ("weight = 3", "attention.weight is not a setting"),
-        ("group_above = 0", "attention.group_above is 0"),
+        ("group_threshold = 0", "attention.group_threshold is 0"),
         ("flaps = 3", "attention.flaps is not a setting"),
         ("waiver_notice_s = -1", "attention.waiver_notice_s is -1"),
         ("age_cap = inf", "attention.age_cap is inf"),

@@ -134,18 +134,18 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
         ('directory = "ca"', "add [tls]"),
         (
             'directory = "ca"\nrecovery_days = 0.0',
-            "authority.recovery_days is 0.0, but must be above 0",
+            "ca.recovery_days is 0.0, but must be above 0",
         ),
         (
-            'directory = "ca"\nmachine_life_h = 9601.0',
-            "machine_life_h is 9601.0, but must be above 0 and at most 9600",
+            'directory = "ca"\nmachine_lifetime_h = 9601.0',
+            "machine_lifetime_h is 9601.0, but must be above 0 and at most 9600",
         ),
     ],
 )
 def test_an_authority_needs_bounds_and_tls(tmp_path: Path, authority: str, says: str) -> None:
     tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
-    with pytest.raises(ConfigError, match=r"authority|tls") as refused:
-        loaded(tmp_path, f"{ZONE}\n{tls}[authority]\n{authority}\n")
+    with pytest.raises(ConfigError, match=r"\bca\b|tls") as refused:
+        loaded(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
     assert says in str(refused.value)
 
 
@@ -153,7 +153,7 @@ def test_an_enrollment_listener_is_of_use_with_an_authority_only(tmp_path: Path)
     listening = ZONE.replace("[listen]", '[listen]\nenrollment_address = "127.0.0.1:7501"')
     with pytest.raises(ConfigError, match="requires"):
         loaded(tmp_path, listening)
-    whole = f'{listening}\n[tls]\ndirectory = "tls"\n[authority]\ndirectory = "ca"\n'
+    whole = f'{listening}\n[tls]\ndirectory = "tls"\n[ca]\ndirectory = "ca"\n'
     assert loaded(tmp_path, whole).listen.enrollment_address == "127.0.0.1:7501"
 
 
@@ -170,7 +170,7 @@ jwks = "jwks.json"
 
 def with_people(old: str = "", new: str = "") -> str:
     """The zone's configuration with a listener for people, and one thing changed."""
-    text = ZONE.replace("[listen]", '[listen]\npeople_address = "127.0.0.1:7443"') + PEOPLE
+    text = ZONE.replace("[listen]", '[listen]\nuser_address = "127.0.0.1:7443"') + PEOPLE
     assert not old or text.count(old) == 1
     return text.replace(old, new)
 
@@ -190,18 +190,18 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "says"),
     [
-        ('people_address = "127.0.0.1:7443"', "", "needs listen.people_address"),
+        ('user_address = "127.0.0.1:7443"', "", "needs listen.user_address"),
         ('[tls]\ndirectory = "tls"\n', "", "only over TLS: add [tls]"),
         ("127.0.0.1:7443", "127.0.0.1:7500", "the same port as listen.address"),
-        ("127.0.0.1:7443", "people", "listen.people_address is 'people', but must be HOST:PORT"),
+        ("127.0.0.1:7443", "people", "listen.user_address is 'people', but must be HOST:PORT"),
         ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an id"),
         ('"souverix"', '""', "access.oidc.audience is '', but must be"),
         ("jwks =", "clock_skew_s = 301\njwks =", "access.oidc.clock_skew_s is 301.0, but must be"),
         ("jwks =", "clock_skew_s = nan\njwks =", "access.oidc.clock_skew_s is nan, but must be"),
         (
             "jwks =",
-            "max_life_s = 1e9\njwks =",
-            "access.oidc.max_life_s is 1000000000.0, but must be",
+            "max_lifetime_s = 1e9\njwks =",
+            "access.oidc.max_lifetime_s is 1000000000.0, but must be",
         ),
         ("jwks =", "algorithms = []\njwks =", "access.oidc.algorithms is not a setting"),
     ],

@@ -12,10 +12,10 @@ from controller.config.named_files import named_files
 KEY = "ab" * 32
 CONFIG = f"""
 controller = {{ id = "global-control", domain = "global", data_dir = "data" }}
-authority = {{ directory = "authority", passphrase_file = "passphrase" }}
+ca = {{ directory = "authority", passphrase_file = "passphrase" }}
 tls = {{ certificate = "cert.pem", key = "key.pem", roots = "roots.pem" }}
 [listen]
-people_address = "127.0.0.1:7401"
+user_address = "127.0.0.1:7401"
 [trust]
 signing_key = "signing.pem"
 root_public_key = "{KEY}"
@@ -56,7 +56,7 @@ def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
     assert set(declared) <= {setting.rpartition(".")[2] for setting in named}
     assert {setting for setting, each in named.items() if each.is_secret} == {
         "trust.signing_key", "trust.signing_key.next", "trust.bundle_key", "log.access.key",
-        "log.access.password_file", "tls.key", "authority.key", "authority.passphrase_file",
+        "log.access.password_file", "tls.key", "ca.key", "ca.passphrase_file",
         "audit_receiver.identity", "webhooks.alerts.secret_file", "keys.shared", "keys.identity",
     }  # fmt: skip
 

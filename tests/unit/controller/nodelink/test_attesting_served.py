@@ -97,7 +97,7 @@ async def test_a_repeated_success_is_no_event_and_a_demanded_one_is(served: Cont
     assert served.replica.state.next_offset == before
     await demand(served)
     await again.say(attestation=said_by(again, await challenge_to(again)))
-    await until(lambda: recorded(served).HasField("demand_time"))
+    await until(lambda: recorded(served).HasField("trigger_time"))
     assert recorded(served).renewal
     assert [recorded(served).transition_time] == written
 
@@ -111,13 +111,13 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Co
     finding = recorded(served).findings[0]
     assert (finding.register, finding.reason) == (
         "program",
-        attestation_pb2.FINDING_REASON_NOT_AS_PINNED,
+        attestation_pb2.FINDING_REASON_BASELINE_MISMATCH,
     )
     assert finding.parts[0].name == "main.py"
     assert finding.parts[0].digest == f"sha256:{CHANGED.hex()}"
     lived = served.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
     assert (lived.phase, lived.requires_attestation) == (QUARANTINED, True)
-    assert lived.reason == "attestation failed: program NOT_AS_PINNED"
+    assert lived.reason == "attestation failed: program BASELINE_MISMATCH"
     assert "; the node is quarantined" in refusals(served)[-1].message
 
 

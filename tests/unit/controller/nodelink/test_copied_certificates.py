@@ -10,7 +10,7 @@ import pytest
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
-from federation.events.aspects import LINK_STATE, RETURN_INCIDENT
+from federation.events.aspects import LINK_STATE, RECONNECT_INCIDENT
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -45,7 +45,7 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 
 def incident(served: Controller, domain: str = ROOT) -> Any:
-    return served.body(domain, "nodes/n1", RETURN_INCIDENT)
+    return served.body(domain, "nodes/n1", RECONNECT_INCIDENT)
 
 
 async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_linked(
@@ -80,7 +80,7 @@ async def test_two_agents_are_raised_when_one_comes_by_a_relay_and_the_other_by_
         await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=number, nodes=[0]))
         assert (await relay.hear_kind("heartbeats")).number == number
     found = incident(served)
-    assert found.kind == reconnect_pb2.INCIDENT_KIND_TWO_AGENTS
+    assert found.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
     assert found.linked_source.endswith("relay:relay-1")
     assert (found.relay, found.certificate) == ("", fingerprint(own.leaf))
     link = served.host.node_links.links.get("n1")
@@ -97,7 +97,7 @@ async def test_the_copy_behind_a_relay_is_raised_when_the_first_speaks(
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     found = await until(lambda: incident(served))
-    assert (found.kind, found.relay) == (reconnect_pb2.INCIDENT_KIND_TWO_AGENTS, "relay-1")
+    assert (found.kind, found.relay) == (reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT, "relay-1")
 
 
 # At two controllers.

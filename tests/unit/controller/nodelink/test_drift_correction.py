@@ -75,7 +75,10 @@ async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(
     served: Controller,
 ) -> None:
     spec = artifact_pb2.ArtifactSpec(
-        component="app", version="2.0", digest=f"sha256:{'1' * 64}", no_way_back="new schema"
+        component="app",
+        version="2.0",
+        digest=f"sha256:{'1' * 64}",
+        irreversible_reason="new schema",
     )
     await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
     await write(

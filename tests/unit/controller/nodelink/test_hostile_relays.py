@@ -11,7 +11,7 @@ from typing import Any, Literal
 import grpc.aio
 import pytest
 
-from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, RETURN_INCIDENT
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, RECONNECT_INCIDENT
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link
@@ -213,8 +213,8 @@ async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
         thief(served, carrying(served, damaged)) as relay,
         node(served, tmp_path, relay, linked=linked.append),
     ):
-        await until(lambda: served.address in linked or fact(served, RETURN_INCIDENT))
-        assert fact(served, RETURN_INCIDENT) is None
+        await until(lambda: served.address in linked or fact(served, RECONNECT_INCIDENT))
+        assert fact(served, RECONNECT_INCIDENT) is None
         await answers_its_controller(served)
     assert linked[0] == relay
 
@@ -253,7 +253,7 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
     ):
         await until(lambda: len(linked) == 2)
         assert fact(served, AGENT_KEY).encryption_key.public_key == key
-        assert fact(served, RETURN_INCIDENT) is None
+        assert fact(served, RECONNECT_INCIDENT) is None
 
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])

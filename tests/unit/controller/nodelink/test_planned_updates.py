@@ -51,10 +51,10 @@ def baseline(controller: Controller) -> attestation_pb2.AttestationBaseline:
 
 async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) -> None:
     """Has the node attest now, and waits for the result."""
-    before = recorded(controller).demand_time
+    before = recorded(controller).trigger_time
     await demand(controller)
     await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=digest))
-    await until(lambda: recorded(controller).demand_time != before)
+    await until(lambda: recorded(controller).trigger_time != before)
 
 
 async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
+from federation.events.aspects import ACTUAL_STATE, RECONNECT_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
@@ -55,7 +55,7 @@ async def test_a_deposit_that_cannot_be_taken_is_told_why(
     ack = await answered(relay, deposit(*reports, node=node, source="s"))
     assert problem in ack.problem
     assert ack.sequence == 0
-    assert served.body(ROOT, "nodes/n1", RETURN_INCIDENT) is None
+    assert served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
 
 
 def flip(said: relay_pb2.Deposit) -> None:
@@ -130,9 +130,9 @@ async def test_a_relay_cannot_forge_a_deposit(
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    found = served.body(ROOT, "nodes/n1", RETURN_INCIDENT)
+    found = served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (
-        reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED,
+        reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
         reason,
         "relay-1",
     )

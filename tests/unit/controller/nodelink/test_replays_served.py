@@ -73,7 +73,7 @@ async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller
     (replay,) = (await listed(served)).reconnects
     assert (replay.node, replay.domain, replay.state) == ("n1", ROOT, REPLAYING)
     assert (replay.reports_total, replay.reports_staged, replay.reports_applied) == (3, 0, 0)
-    assert replay.HasField("begin_time")
+    assert replay.HasField("start_time")
     assert not replay.HasField("end_time")
     assert not replay.HasField("rate_per_s")
 
@@ -85,7 +85,7 @@ async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller
     assert (replay.reports_staged, replay.reports_applied, replay.resumed_reports) == (3, 3, 0)
     assert replay.rate_per_s > 0
     assert not replay.HasField("estimated_end_time")
-    assert replay.end_time.ToMilliseconds() >= replay.begin_time.ToMilliseconds()
+    assert replay.end_time.ToMilliseconds() >= replay.start_time.ToMilliseconds()
     assert replay.reason == ""
 
 

@@ -23,14 +23,14 @@ EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
     S.GREETED: {
         T.CAPACITY_FREE: S.CHALLENGED,
         T.RATE_LIMITED: S.DEFERRED,
-        T.REJECTED: S.REFUSED,
+        T.REJECTED: S.REJECTED,
         T.LOST: S.ENDED,
     },
     S.CHALLENGED: {
         T.PROVED_IN_SYNC: S.LIVE,
         T.PROVED_BEHIND: S.ADMITTED,
         T.PROVED_ISOLATED: S.QUARANTINED,
-        T.REJECTED: S.REFUSED,
+        T.REJECTED: S.REJECTED,
         T.LOST: S.ENDED,
     },
     S.ADMITTED: {T.SLOT_GRANTED: S.REPLAYING, T.LOST: S.ENDED},
@@ -44,7 +44,7 @@ EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
     S.LIVE: {T.LOST: S.ENDED},
     S.QUARANTINED: {T.RELEASED: S.ENDED, T.LOST: S.ENDED},
     S.DEFERRED: {},
-    S.REFUSED: {},
+    S.REJECTED: {},
     S.ENDED: {},
 }
 

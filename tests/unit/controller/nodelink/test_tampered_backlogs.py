@@ -15,7 +15,7 @@ from cryptography import x509
 
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RETURN_INCIDENT
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RECONNECT_INCIDENT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
@@ -177,8 +177,8 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert fact(served, INVENTORY) is None
     assert fact(served, LIFECYCLE).phase == QUARANTINED
     assert fact(served, LIFECYCLE).exit_condition
-    found = fact(served, RETURN_INCIDENT)
-    assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED, reason)
+    found = fact(served, RECONNECT_INCIDENT)
+    assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED, reason)
     assert found.source.startswith("ipv4:127.0.0.1:")
     assert found.certificate == fingerprint(shown_by(agent))
     seen = found.backlog
@@ -213,7 +213,7 @@ async def test_what_was_in_order_before_a_violation_has_no_effect_either(
     )
     assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
     assert fact(served, ACTUAL_STATE) is None
-    seen = fact(served, RETURN_INCIDENT).backlog
+    seen = fact(served, RECONNECT_INCIDENT).backlog
     assert (seen.reports_staged, seen.chunk, seen.chunk_first_report) == (2, 2, 3)
     assert seen.chain_computed == whole.chain_hash
 
@@ -251,7 +251,7 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     again = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
     welcome = await again.greet(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked
-    assert (await again.hear()).isolated.reason == "BACKLOG_REFUSED"
+    assert (await again.hear()).isolated.reason == "BACKLOG_REJECTED"
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
@@ -272,7 +272,8 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     assert app_state(fact(served, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
         lambda: (
-            fact(served, RETURN_INCIDENT).HasField("resolve_time") and fact(served, RETURN_INCIDENT)
+            fact(served, RECONNECT_INCIDENT).HasField("resolve_time")
+            and fact(served, RECONNECT_INCIDENT)
         )
     )
     assert resolved.backlog.chunk_digest

@@ -17,7 +17,7 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     AGENT_KEY,
     LINK_STATE,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
     REVOCATION,
 )
 from federation.events.chain import key_id_of
@@ -66,7 +66,7 @@ def audited(served: Controller, action: str) -> list[Any]:
 
 
 def incident(served: Controller, node: str = "n1") -> Any:
-    return served.body(ROOT, f"nodes/{node}", RETURN_INCIDENT)
+    return served.body(ROOT, f"nodes/{node}", RECONNECT_INCIDENT)
 
 
 async def refused(served: Controller, answer: Any, word: str, of: str = "n1") -> Any:
@@ -99,7 +99,7 @@ async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
 ) -> None:
     found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
     assert (found.kind, found.reason) == (
-        reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED,
+        reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
         "VOUCHER_MISSING",
     )
     assert found.relay == "relay-1"
@@ -130,7 +130,7 @@ async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(
 async def test_a_caller_that_is_no_node_here_is_only_audited(served: Controller) -> None:
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n9")).greet()
     assert answer.goodbye.reason == IDENTITY
-    assert [record.principal for record in audited(served, "node.return")] == ["node:n9"]
+    assert [record.principal for record in audited(served, "node.reconnect")] == ["node:n9"]
     assert incident(served) is None
 
 
@@ -140,7 +140,7 @@ async def test_one_caller_does_not_use_up_the_incidents_of_all(
     await ScriptedAgent(served, shown=own).greet()
     for _ in range(15):
         await ScriptedAgent(served, shown=own, key=Ed25519Signer.generate()).greet()
-    assert len(audited(served, "node.return")) == 10
+    assert len(audited(served, "node.reconnect")) == 10
 
 
 async def test_a_relays_own_node_is_vouched_for_by_the_relays_certificate(
@@ -430,5 +430,5 @@ async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
     assert (await relay.hear_kind("deposit")).problem.startswith("SIGNATURE_INVALID")
     assert incident(served) is None
     found = incident(served, relay.relay)
-    assert found.kind == reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED
+    assert found.kind == reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED
     assert "n1" in found.evidence

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import (
-    AuthoritySection,
+    CaSection,
     ControllerConfig,
     ControllerSection,
     TlsSection,
     TrustSection,
 )
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.probes.credentials import CERTIFICATE_ENDING
+from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING
 from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
@@ -48,7 +48,7 @@ def held_by(
     renewal = None
     if data_dir is not None:
         store = KeyStore(data_dir)
-        issuer = Issuer(AuthoritySection(), DOMAIN, authenticator, store)
+        issuer = Issuer(CaSection(), DOMAIN, authenticator, store)
         renewal = OwnRenewal(issuer, authenticator.credentials, store)
     return HeldCertificates(config, authenticator, renewal, dict), authenticator
 
@@ -117,7 +117,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
             await asyncio.gather(task, return_exceptions=True)
         [item] = feed.queue.items()
     assert (item.kind, item.domain, item.subject) == (
-        CERTIFICATE_ENDING,
+        CERTIFICATE_EXPIRING,
         DOMAIN,
         f"controllers/{DOMAIN}-control",
     )

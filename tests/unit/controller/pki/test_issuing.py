@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.config.sections import AuthoritySection
+from controller.config.sections import CaSection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
@@ -45,7 +45,7 @@ class Region:
         self.held = ReloadedCredentials(
             tree.leaf(REGION, Kind.CONTROLLER, "region-a-control", into=directory / "tls")
         )
-        section = AuthoritySection(str(self.directory), str(passphrase_file), machine_life_h=12)
+        section = CaSection(str(self.directory), str(passphrase_file), machine_lifetime_h=12)
         self.store = KeyStore(directory)
         self.root = root_controller()
         controller = controller_below(self.root, "region-a-control", REGION)

@@ -122,7 +122,7 @@ class ReportingFleet(RandomFleet):
             state = self.chance.choice(node_pb2.UpdateState.values())
             report.components[0].updates.add(state=state, update_time=self._time())
             if state == node_pb2.UPDATE_STATE_FAILED:
-                report.components[0].verification.refused.refuse_time.CopyFrom(self._time())
+                report.components[0].verification.rejected.reject_time.CopyFrom(self._time())
         return aspect, report
 
     def _lifecycle(self) -> tuple[Aspect, Any]:

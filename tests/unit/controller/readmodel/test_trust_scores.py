@@ -24,7 +24,7 @@ from tests.federation_fixture import controller_below
 from tests.unit.controller.auth.secured_calls import Region
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import CutOff
-from tools.lab.swtpm import Maker
+from tools.lab.swtpm import Manufacturer
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 HOUR_MS = 3_600_000
@@ -65,7 +65,7 @@ class Scene:
 
     def present(self, began_s: int, **fields: Any) -> None:
         issuer = {"issuer_domain": ZONE, "issuer_key": key_hash_of(self.authority)}
-        self.write(aspects.TRUST_CHAIN, line_time={"seconds": began_s}, **issuer, **fields)
+        self.write(aspects.TRUST_CHAIN, lineage_start_time={"seconds": began_s}, **issuer, **fields)
 
     def revoke(self, domain: str, **kind: Any) -> None:
         spec = revocation_pb2.RevocationSpec(certificates=kind)
@@ -99,8 +99,13 @@ def scene(certificate_tree: CertificateTree) -> Scene:
     [
         (aspects.ATTESTATION, {"state": "INTEGRITY_STATE_FAILED"}, 0, "ATTESTATION_FAILED"),
         (aspects.LIFECYCLE, {"phase": "LIFECYCLE_PHASE_QUARANTINED"}, 0, "ISOLATED"),
-        (aspects.RETURN_INCIDENT, {"kind": "INCIDENT_KIND_TWO_AGENTS"}, 0.25, "AGENT_REFUSED"),
-        (aspects.INVENTORY, {"hardware": {"serial": "S-2"}}, 0.25, "HARDWARE_DIFFERENT"),
+        (
+            aspects.RECONNECT_INCIDENT,
+            {"kind": "INCIDENT_KIND_DUPLICATE_AGENT"},
+            0.25,
+            "AGENT_REFUSED",
+        ),
+        (aspects.INVENTORY, {"hardware": {"serial": "S-2"}}, 0.25, "HARDWARE_MISMATCH"),
         (aspects.INVENTORY, {}, 0.75, "HARDWARE_UNKNOWN"),
         (aspects.INVENTORY, {"first_hardware": {"serial": "S-1"}}, 0.25, "SERIAL_VANISHED"),
         (
@@ -193,7 +198,7 @@ def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:
     scene.write(aspects.NODE_SPEC, hardware={"serial": "none"})
     assert scene.trust() == (0.75, ["HARDWARE_UNKNOWN"])
     scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"}, hardware={"serial": "S-2"})
-    assert scene.trust() == (0.25, ["HARDWARE_DIFFERENT"])
+    assert scene.trust() == (0.25, ["HARDWARE_MISMATCH"])
 
 
 KEY = "e" * 64
@@ -228,12 +233,22 @@ def test_a_list_vouches_for_a_tpm_while_it_names_this_node(scene: Scene) -> None
         assert list(scene.bases.values()) == ["NONE", *["SOFTWARE"] * 6]
 
 
-def test_a_maker_vouches_by_its_root_and_not_by_its_name(scene: Scene) -> None:
-    maker = Maker()
-    bind(scene, maker="acme", maker_root=hashlib.sha256(to_der(maker.root)).hexdigest())
-    for exists, trusted, score in ((True, maker, 1), (False, maker, 0.75), (True, Maker(), 0.75)):
-        scene.write(aspects.EXISTENCE, "tpm-makers/acme", exists=exists)
-        scene.write(aspects.TPM_MAKER, "tpm-makers/acme", certificates=trusted.root_pem)
+def test_a_manufacturer_vouches_by_its_root_and_not_by_its_name(scene: Scene) -> None:
+    manufacturer = Manufacturer()
+    bind(
+        scene,
+        manufacturer="acme",
+        manufacturer_root=hashlib.sha256(to_der(manufacturer.root)).hexdigest(),
+    )
+    for exists, trusted, score in (
+        (True, manufacturer, 1),
+        (False, manufacturer, 0.75),
+        (True, Manufacturer(), 0.75),
+    ):
+        scene.write(aspects.EXISTENCE, "tpm-manufacturers/acme", exists=exists)
+        scene.write(
+            aspects.TPM_MANUFACTURER, "tpm-manufacturers/acme", certificates=trusted.root_pem
+        )
         assert scene.trust()[0] == score
         assert ("HARDWARE" in scene.bases.values()) == (score == 1)
 

@@ -65,7 +65,7 @@ MISSING = {
     "Enrollment": "domains/global/enrollments/x",
     "Exemption": "domains/global/exemptions/x",
     "Revocation": f"domains/global/revocations/sha256-{0:064}",
-    "TpmMaker": "domains/global/tpm-makers/x",
+    "TpmManufacturer": "domains/global/tpm-manufacturers/x",
     "VexDocument": "domains/global/vex-documents/x",
 }
 

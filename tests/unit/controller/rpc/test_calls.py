@@ -177,7 +177,7 @@ async def test_errors_become_status_with_reason_and_metadata(calling: Calling) -
     calling.service.raises = OutOfReach("not yours", domain="elsewhere")
     code, info, message = await refusal(calling.unary())
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert (info.reason, message) == ("DOMAIN_OUT_OF_REACH", "not yours")
+    assert (info.reason, message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
     assert dict(info.metadata) == {"domain": "elsewhere"}
 
 
@@ -236,7 +236,7 @@ async def test_refused_changes_are_audited_and_refused_reads_are_not(
     assert record.action == "test.Service/UpdateThing"
     assert record.principal == "user:mallory"
     assert record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
-    assert (record.reason, record.message) == ("DOMAIN_OUT_OF_REACH", "not yours")
+    assert (record.reason, record.message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
     assert record.resource == "x", "what the request names"
 
 

@@ -207,4 +207,4 @@ async def test_a_write_is_made_whatever_its_caller_demands_of_reads(
 
 async def test_a_demand_that_is_none_is_refused(above: tuple[Controller, Tree]) -> None:
     code, info, _ = await refusal(read(above[0], "global", (("souverix-read", "fresh"),)))
-    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_DEMAND_UNKNOWN")
+    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_MODE_UNKNOWN")

@@ -114,10 +114,10 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         endorsement_pb2.EndorsementKeySpec(fingerprint="e" * 64, node="n1"),
         endorsement_pb2.EndorsementKeySpec(fingerprint="e" * 64, node="n2"),
     ),
-    "tpm_maker": (
-        "tpm-makers/acme",
-        endorsement_pb2.TpmMakerSpec(certificates="one"),
-        endorsement_pb2.TpmMakerSpec(certificates="other"),
+    "tpm_manufacturer": (
+        "tpm-manufacturers/acme",
+        endorsement_pb2.TpmManufacturerSpec(certificates="one"),
+        endorsement_pb2.TpmManufacturerSpec(certificates="other"),
     ),
     "job": (
         "jobs/j",

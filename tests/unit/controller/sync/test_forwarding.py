@@ -166,7 +166,7 @@ async def test_a_child_may_not_speak_for_people_of_other_domains(
     refused = [
         record
         for item in top.replica.state.audits
-        if (record := item.write.body()).reason == "FORWARD_UNTRUE"
+        if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
     ]
     assert bool(refused) is not good
     for record in refused:

@@ -64,7 +64,7 @@ async def peer_at(place: Controller, controller: str) -> Any:
 async def cut_off_at(place: Controller) -> list[str]:
     await place.idle()
     reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
-    kind = attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF
+    kind = attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED
     return [item.cause for item in reply.items if item.kind == kind]
 
 

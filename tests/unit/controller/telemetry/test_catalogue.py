@@ -12,7 +12,7 @@ def test_no_metric_is_told_apart_by_node() -> None:
     allowed = {
         "rpc.system.name", "rpc.method", "rpc.response.status_code", "error.type", "souverix.peer", "souverix.domain",
         "souverix.backlog.kind", "souverix.connectivity.mode", "souverix.drift.state",
-        "souverix.log.store.state", "souverix.certificate.bearer", "souverix.reconciler",
+        "souverix.log.store.state", "souverix.certificate.subject", "souverix.reconciler",
         "souverix.rollout", "souverix.rollout.node.state", "souverix.attention.kind", "souverix.attention.severity",
         "souverix.receiver", "souverix.feed.ecosystem", "souverix.vulnerability.class", "souverix.replica",
     }  # fmt: skip

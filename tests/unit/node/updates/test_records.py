@@ -39,7 +39,9 @@ def test_later_fields_are_read_back() -> None:
 
 
 def test_a_soak_and_its_terms_are_read_back() -> None:
-    target = replace(PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), no_way_back="it migrates")
+    target = replace(
+        PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), irreversible_reason="it migrates"
+    )
     soaking = Update(target=target, previous=PLAIN, state=State.SOAKING, soaked_s=1.5)
     record = replace(_record(target, Measured()), soaking=soaking, compared_attempt="a")
     assert parse_record(encode_record(record), Record, FILE) == record

@@ -65,7 +65,7 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     assert ask(target(), DEMANDING, highest_counter=7, recent=ran).proof is None
     namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)
     assert ask(old, DEMANDING, highest_counter=7, recent=namesake).proof is None
-    permitted = target(BUILD.statement(DIGEST, "2.0", 3, back_from=7))
+    permitted = target(BUILD.statement(DIGEST, "2.0", 3, rollback_from=7))
     assert grade_of(ask(permitted, DEMANDING, highest_counter=7)) == (Grade.STATEMENT, "build", 3)
     assert ask(permitted, DEMANDING, highest_counter=8).proof is None, "the permission has ended"
 

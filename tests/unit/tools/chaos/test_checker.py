@@ -124,8 +124,8 @@ def test_a_difference_between_replicas_is_found(difference: dict[str, Any]) -> N
 
 
 def test_only_alerts_about_the_past_may_remain() -> None:
-    assert not verdict(alerts=(("LOG_SET_BACK", "restored"),))
-    assert set(verdict(alerts=(("CONTROLLER_CUT_OFF", "no link"),))) == {checker.open_alerts}
+    assert not verdict(alerts=(("LOG_ROLLED_BACK", "restored"),))
+    assert set(verdict(alerts=(("CONTROLLER_DISCONNECTED", "no link"),))) == {checker.open_alerts}
 
 
 @pytest.mark.parametrize(

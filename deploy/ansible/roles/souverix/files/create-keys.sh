@@ -18,12 +18,12 @@ souverix-controller keygen --out "$new/signing-key.pem" > "$new/public/signing-k
 souverixctl backup new-key "$new/offline/backup-key.txt" > "$new/public/backup-key"
 
 if [ -n "$parent_ca" ]; then
-    souverixctl pki issue-ca "$domain" --authority "$parent_ca" --out "$new/ca"
+    souverixctl pki issue-ca "$domain" --ca-dir "$parent_ca" --out "$new/ca"
 else
     passphrase=$domain.passphrase
     openssl rand -base64 24 > "$passphrase"
     souverixctl pki init --trust-domain "$trust_domain" --domain "$domain" --passphrase-file "$passphrase" --out "$new/offline"
-    souverixctl pki issue-ca "$domain" --authority "$new/offline" --passphrase-file "$passphrase" --out "$new/ca"
+    souverixctl pki issue-ca "$domain" --ca-dir "$new/offline" --passphrase-file "$passphrase" --out "$new/ca"
     souverix-controller keygen --out "$new/root-key.pem"
     souverix-controller genesis --root-key "$new/root-key.pem" --key "$new/signing-key.pem" \
         --controller "$domain-control" --domain "$domain" --out "$new/genesis.bin" > "$new/public/root-key"

@@ -39,7 +39,7 @@
   ansible.builtin.command:
     cmd: >-
       runuser -u souverix -- souverixctl pki issue controller {{ souverix_domain }}-control
-      --authority /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
+      --ca-dir /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
     creates: /etc/souverix/tls/identity.pem
 
 - name: Move the log of a region that grows

@@ -9,7 +9,7 @@
       cd "$directory"
       runuser -u souverix -- sh -ec '
         export HOME=$PWD
-        souverixctl pki issue user ansible --life 1h --authority /etc/souverix/ca --out tls
+        souverixctl pki issue user ansible --lifetime 1h --ca-dir /etc/souverix/ca --out tls
         key=$(souverixctl backup new-key key)
         souverixctl --tls tls --server {{ souverix_servers | join(',') }} backup create --encrypt-to "$key" --out backup
         souverix-controller restore backup --key-file key --config /etc/souverix/{{ souverix_domain }}.toml'

@@ -233,7 +233,7 @@ async def test_a_domain_holds_so_many_and_what_is_revoked_can_be_again(
     for name in ("n1", "n2"):
         await revoke(controller, of_node(name))
     code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
-    assert (code, info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "REVOCATIONS_FULL")
+    assert (code, info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n3", domain=ROOT))
 
@@ -245,7 +245,7 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
         assert made.revocation.domain == "edge-a1"
         assert not made.receipt.unconfirmed
         code, info, _ = await refusal(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
-        assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_REACH")
+        assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
 async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:

@@ -61,7 +61,7 @@ class Top:
 
     def statements(self) -> int:
         actions = [item.write.body().action for item in self.replica.state.audits]
-        return actions.count("certificate_authority.stated")
+        return actions.count("certificate_authority.published")
 
 
 def serials(*authorities: Authority) -> list[str]:

@@ -35,7 +35,7 @@ class Told:
 
     def __init__(self) -> None:
         self._conditions: dict[str, list[Condition]] = {}
-        self.queue = AttentionQueue(self._conditions.__getitem__, group_above=2)
+        self.queue = AttentionQueue(self._conditions.__getitem__, group_threshold=2)
         self.announced = Announcements(receivers_pb2.WebhookRecord(), DELAY_S)
         self.now_s = 0.0
         self._numbers = itertools.count(1)

@@ -342,7 +342,7 @@ async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
     key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
     await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
     (item,) = await items(root)
-    assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF
+    assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED
     assert (item.domain, item.resource, item.node_count) == (ROOT, key.subject, 1)
     up = facts_pb2.PeerLink(state=facts_pb2.PEER_LINK_STATE_UP, time=now)
     await root.replica.journal().submit(lambda p: p.write(*key, up, principal="controller:x"))
@@ -359,7 +359,7 @@ async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> No
     debt_item, clock = await items_when(root, lambda found: len(found) == 2)
     assert {debt_item.kind, clock.kind} == {
         attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
-        attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
+        attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
     }
     root.scripted.views.clear()
     await items_when(root, lambda found: not found)

@@ -7,7 +7,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from controller.features.attention.conditions import Condition
-from controller.features.attention.probes.credentials import CERTIFICATE_ENDING, check_certificates
+from controller.features.attention.probes.credentials import (
+    CERTIFICATE_EXPIRING,
+    check_certificates,
+)
 from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.attention.signals import HeldCertificate
 
@@ -31,7 +34,7 @@ def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_mo
 ) -> None:
     assert judged(life, life - notice - timedelta(minutes=1)) == []
     [found] = judged(life, life - notice + timedelta(minutes=1))
-    assert (found.kind, found.severity, found.nodes) == (CERTIFICATE_ENDING, Severity.HIGH, 1)
+    assert (found.kind, found.severity, found.nodes) == (CERTIFICATE_EXPIRING, Severity.HIGH, 1)
     assert found.since_ms == int((BEGIN + life - notice).timestamp() * 1000)
     assert f"ends at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
     [over] = judged(life, life + timedelta(minutes=1))

@@ -19,11 +19,11 @@ from controller.features.attention.checks.connectivity import (
     NODE_AUTONOMOUS,
     NODE_DISCONNECTED,
     NODE_FLAPPING,
-    NODE_RETURN_STUCK,
+    NODE_RECONNECT_STUCK,
 )
 from controller.features.attention.checks.drift import NODE_DRIFT, UPDATE_FAILED, WAIVER_EXPIRING
-from controller.features.attention.checks.health import NODE_CLOCK_OFF, NODE_UNHEALTHY
-from controller.features.attention.checks.trust import NODE_AGENT_REFUSED
+from controller.features.attention.checks.health import NODE_CLOCK_SKEW, NODE_UNHEALTHY
+from controller.features.attention.checks.trust import NODE_AGENT_REJECTED
 from controller.features.attention.conditions import AttentionKind, Cause, item_id
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.links import NODE_SYNC_DEBT
@@ -39,7 +39,7 @@ from federation.events.aspects import (
     DESIRED_STATE,
     DRIFT_WAIVER,
     LINK_STATE,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
 )
 from federation.events.identifiers import Aspect, Key
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -136,11 +136,11 @@ async def troubled(root: Controller) -> None:
     fast = node_pb2.ActualState(components=running_app("1.0.0"))
     fast.report_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
     await write(root, "nodes/fast", ACTUAL_STATE, fast)
-    incident = reconnect_pb2.ReturnIncident(
+    incident = reconnect_pb2.ReconnectIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
     )
     incident.time.CopyFrom(timestamp(_now_ms() - 60_000))
-    await write(root, "nodes/forged", RETURN_INCIDENT, incident)
+    await write(root, "nodes/forged", RECONNECT_INCIDENT, incident)
     for node in ("old", "waived"):
         desired = node_pb2.DesiredState(components=app("2.0.0"))
         await write(root, f"nodes/{node}", DESIRED_STATE, desired)
@@ -169,12 +169,12 @@ async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Controller)
         assert kinds_of(live) == {
             "nodes/away": {NODE_DISCONNECTED},
             "nodes/alone": {NODE_AUTONOMOUS},
-            "nodes/back": {NODE_RETURN_STUCK},
+            "nodes/back": {NODE_RECONNECT_STUCK},
             "nodes/flaps": {NODE_FLAPPING},
             "nodes/hot": {NODE_UNHEALTHY},
             "nodes/stuck": {UPDATE_FAILED},
-            "nodes/fast": {NODE_CLOCK_OFF},
-            "nodes/forged": {NODE_AGENT_REFUSED},
+            "nodes/fast": {NODE_CLOCK_SKEW},
+            "nodes/forged": {NODE_AGENT_REJECTED},
             "nodes/old": {NODE_DRIFT},
             "nodes/waived": {WAIVER_EXPIRING},
             "commands/c1": {COMMAND_UNSUCCESSFUL},

@@ -6,13 +6,16 @@ from typing import Any
 
 import pytest
 
-from controller.features.attention.checks.controllers import CONTROLLER_CUT_OFF, check_parent_link
+from controller.features.attention.checks.controllers import (
+    CONTROLLER_DISCONNECTED,
+    check_parent_link,
+)
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.fact_check import CheckContext
 from controller.features.attention.probes.credentials import ROOT_SUPERSEDED, check_root
 from controller.features.attention.probes.links import (
     CHILD_LIMIT,
-    CONTROLLER_CLOCK_OFF,
+    CONTROLLER_CLOCK_SKEW,
     CONTROLLER_SYNC_DEBT,
     NODE_SYNC_DEBT,
     BacklogSignal,
@@ -75,7 +78,7 @@ def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> No
     for seen_by in (region, root):
         (found,) = hop(seen_by, ZONE).conditions
         assert (found.kind, found.domain, found.subject) == (
-            CONTROLLER_CUT_OFF,
+            CONTROLLER_DISCONNECTED,
             REGION,
             f"controllers/{zone.name}",
         )
@@ -120,7 +123,7 @@ def test_debt_and_clock_of_a_linked_controller() -> None:
     peer = PeerSignals("c", 60_000, 8 * LIMITS.controller_backlog + 5, -700)
     debt, clock = check_peer(peer, ROOT, LIMITS, 100_000)
     assert (debt.kind, debt.since_ms, debt.extent) == (CONTROLLER_SYNC_DEBT, 40_000, 8.0)
-    assert clock.kind is CONTROLLER_CLOCK_OFF
+    assert clock.kind is CONTROLLER_CLOCK_SKEW
     assert "behind" in clock.message
 
 

@@ -13,7 +13,7 @@ from controller.features.attention.checks.connectivity import (
     NODE_AUTONOMOUS,
     NODE_DISCONNECTED,
     NODE_FLAPPING,
-    NODE_RETURN_STUCK,
+    NODE_RECONNECT_STUCK,
 )
 from controller.features.attention.checks.drift import (
     COMPONENT_GUARDED,
@@ -21,7 +21,7 @@ from controller.features.attention.checks.drift import (
     UPDATE_FAILED,
     WAIVER_EXPIRING,
 )
-from controller.features.attention.checks.health import NODE_CLOCK_OFF, NODE_UNHEALTHY
+from controller.features.attention.checks.health import NODE_CLOCK_SKEW, NODE_UNHEALTHY
 from controller.features.attention.checks.lifecycle import (
     DECOMMISSION_STUCK,
     MAINTENANCE_OVERDUE,
@@ -32,7 +32,7 @@ from controller.features.attention.checks.lifecycle import (
 from controller.features.attention.checks.trust import (
     ATTESTATION_FAILED,
     ATTESTATION_MISSING,
-    NODE_AGENT_REFUSED,
+    NODE_AGENT_REJECTED,
     NODE_CLAIMED_TWICE,
 )
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
@@ -60,7 +60,7 @@ from federation.events.aspects import (
     LIFECYCLE,
     LINK_STATE,
     PLACEMENT,
-    RETURN_INCIDENT,
+    RECONNECT_INCIDENT,
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
@@ -211,7 +211,7 @@ def test_a_return_is_stuck_after_a_while(node: Node, mode: Mode) -> None:
     node.link(mode, backlog_messages=50)
     due_ms = START_MS + ms(LIMITS.return_stuck_after_s)
     assert node.check(due_ms - 1) == CheckResult((), due_ms)
-    stuck = node.only(NODE_RETURN_STUCK, due_ms)
+    stuck = node.only(NODE_RECONNECT_STUCK, due_ms)
     assert (stuck.since_ms, stuck.extent) == (START_MS, 50.0)
 
 
@@ -337,7 +337,7 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
 
 def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None:
     update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
-    refused = {"refused": {"version": "6.6", "reason": "it is not signed"}}
+    refused = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
     component = {"name": "gateway", "updates": [update], "verification": refused}
     node.report(components=[*running_app("2.0.0"), component])
     (found,) = node.check().conditions
@@ -441,17 +441,17 @@ def test_a_node_that_two_domains_claim_is_dated_by_the_later_claim(node: Node) -
 
 
 def test_a_refused_agent_is_shown_in_every_stage_until_it_is_resolved(node: Node) -> None:
-    incident = reconnect_pb2.ReturnIncident(
+    incident = reconnect_pb2.ReconnectIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="key ab", time=timestamp(START_MS - 5)
     )
-    node.put(RETURN_INCIDENT, incident)
-    found = node.only(NODE_AGENT_REFUSED)
+    node.put(RECONNECT_INCIDENT, incident)
+    found = node.only(NODE_AGENT_REJECTED)
     assert (found.since_ms, found.severity) == (START_MS - 5, Severity.HIGH)
     assert found.message.endswith("WRONG_KEY, key ab")
     node.enter(Stage.RETIRED)
-    assert node.only(NODE_AGENT_REFUSED)
+    assert node.only(NODE_AGENT_REJECTED)
     incident.resolve_time.CopyFrom(timestamp(START_MS))
-    node.put(RETURN_INCIDENT, incident)
+    node.put(RECONNECT_INCIDENT, incident)
     assert node.kinds() == set()
 
 
@@ -468,17 +468,17 @@ def test_a_clock_that_is_off_is_told_from_a_report_that_came_late(
     node: Node, clock_ms: int, is_off: bool
 ) -> None:
     node.report(report_time=timestamp(clock_ms))
-    assert node.kinds() == ({NODE_CLOCK_OFF} if is_off else set())
+    assert node.kinds() == ({NODE_CLOCK_SKEW} if is_off else set())
 
 
 def test_a_failed_attestation_is_shown_whoever_works_on_the_node(node: Node) -> None:
-    finding = {"register": "agent.program", "reason": "FINDING_REASON_NOT_AS_PINNED"}
+    finding = {"register": "agent.program", "reason": "FINDING_REASON_BASELINE_MISMATCH"}
     node.attest("FAILED", transition_time=timestamp(5), findings=[finding])
     for stage in (Stage.ACTIVE, Stage.MAINTENANCE_SCHEDULED, Stage.UPDATE):
         node.enter(stage)
         found = node.only(ATTESTATION_FAILED)
         assert (found.severity, found.since_ms) == (Severity.HIGH, 5)
-        assert "agent.program NOT_AS_PINNED" in found.message
+        assert "agent.program BASELINE_MISMATCH" in found.message
     node.enter(Stage.RETIRED)
     assert node.kinds() == set()
 

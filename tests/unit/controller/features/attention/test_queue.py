@@ -50,8 +50,10 @@ def shown(queue: AttentionQueue) -> list[Item]:
     return sorted(queue.items(), key=lambda item: item.id)
 
 
-def a_queue(*told: Condition, group_above: int = 3) -> AttentionQueue:
-    return AttentionQueue(lambda subject: [c for c in told if c.subject == subject], group_above)
+def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
+    return AttentionQueue(
+        lambda subject: [c for c in told if c.subject == subject], group_threshold
+    )
 
 
 def test_a_condition_is_an_item_until_it_ends() -> None:
@@ -222,8 +224,8 @@ def away(node: int, relay: int | None = None, kind: AttentionKind = NODE_AUTONOM
     return replace(condition(node, kind=kind), relay="" if relay is None else f"nodes/n{relay:03}")
 
 
-def queue_of(current: dict[str, Condition], group_above: int) -> AttentionQueue:
-    return AttentionQueue(lambda source: [current[source]], group_above)
+def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQueue:
+    return AttentionQueue(lambda source: [current[source]], group_threshold)
 
 
 def test_a_relay_that_is_away_is_one_item_until_it_is_back() -> None:
@@ -259,10 +261,10 @@ def test_a_relay_that_is_away_is_one_item_until_it_is_back() -> None:
     st.integers(1, 4),
 )
 def test_each_node_that_is_away_counts_once_whatever_came_before(
-    steps: list[tuple[int, int | None, AttentionKind | None]], group_above: int
+    steps: list[tuple[int, int | None, AttentionKind | None]], group_threshold: int
 ) -> None:
     current: dict[str, Condition] = {}
-    queue = queue_of(current, group_above)
+    queue = queue_of(current, group_threshold)
     for node, relay, kind in steps:
         subject = condition(node).subject
         current.pop(subject, None)
@@ -271,26 +273,26 @@ def test_each_node_that_is_away_counts_once_whatever_came_before(
         queue.put(subject, [current[subject]] if kind else [])
         queue.refresh()
         assert sum(item.nodes for item in queue.items()) == len(current)
-    fresh = queue_of(current, group_above)
+    fresh = queue_of(current, group_threshold)
     put(fresh, *current.values())
     assert set(queue.items()) == set(fresh.items())
 
 
-@pytest.mark.parametrize("group_above", [1, 20])
-def test_a_relay_is_as_severe_as_the_nodes_behind_it(group_above: int) -> None:
+@pytest.mark.parametrize("group_threshold", [1, 20])
+def test_a_relay_is_as_severe_as_the_nodes_behind_it(group_threshold: int) -> None:
     urgent = replace(away(1, 0), severity=Severity.HIGH)
     current = {each.subject: each for each in (away(0), urgent, away(2, 0), away(3))}
-    queue = queue_of(current, group_above)
+    queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     assert [item.severity for item in queue.items() if item.nodes > 1] == [Severity.HIGH]
     put(queue, away(1, 0))
     assert {item.severity for item in queue.items()} == {Severity.LOW}
 
 
-@pytest.mark.parametrize("group_above", [1, 20])
-def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_above: int) -> None:
+@pytest.mark.parametrize("group_threshold", [1, 20])
+def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_threshold: int) -> None:
     current = {each.subject: each for each in (away(0), away(1, 0), away(2, 0), away(3))}
-    queue = queue_of(current, group_above)
+    queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     nodes = {away(number).subject for number in (1, 3, 9)}
     assert sum(queue.count_among(item, nodes) for item in queue.items()) == 2

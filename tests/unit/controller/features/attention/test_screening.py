@@ -46,7 +46,7 @@ LIMITS = Limits(
     node_clock_ahead_s=120.5,
     node_clock_behind_s=300,
 )
-RULES = SimpleNamespace(group_above=1, limits=lambda: LIMITS, weights=Weights)
+RULES = SimpleNamespace(group_threshold=1, limits=lambda: LIMITS, weights=Weights)
 
 
 class Fed(Follower):
@@ -58,7 +58,7 @@ class Fed(Follower):
         self.feed = self.new_feed()
         self._sources = FactSources(self.state, self.histories.of, LIMITS, ROOT)
         self._plain = AttentionQueue(
-            lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_above
+            lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold
         )
 
     def new_feed(self) -> AttentionFeed:

@@ -154,10 +154,10 @@ async def test_a_policy_that_cannot_be_is_refused(
 async def test_a_demand_is_a_fact_and_each_is_of_another_time(controller: Controller) -> None:
     request = attestation_pb2.AttestNodeRequest(name="nodes/n1", reason="look", request_id="one")
     first = await controller.stub.AttestNode(request)
-    assert (await read(controller)).demand.reason == "look"
-    assert (await controller.stub.AttestNode(request)).demand_time == first.demand_time
+    assert (await read(controller)).trigger.reason == "look"
+    assert (await controller.stub.AttestNode(request)).trigger_time == first.trigger_time
     second = await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name="nodes/n1"))
-    assert second.demand_time.ToMilliseconds() > first.demand_time.ToMilliseconds()
+    assert second.trigger_time.ToMilliseconds() > first.trigger_time.ToMilliseconds()
     await refuses(
         grpc.StatusCode.NOT_FOUND,
         controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name="nodes/none")),
@@ -243,7 +243,7 @@ async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Contr
     assert held.baseline.reason == "the new release"
     # It is for the next statement to verify the node; that is demanded.
     assert held.attestation.state == FAILED
-    assert held.HasField("demand")
+    assert held.HasField("trigger")
 
 
 async def test_what_a_rule_forbids_cannot_be_accepted(controller: Controller) -> None:
@@ -282,7 +282,7 @@ async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: 
     failed = attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED
     missing = attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING
     found = await until_items(controller, failed)
-    assert "r NOT_AS_PINNED" in found[0].cause
+    assert "r BASELINE_MISMATCH" in found[0].cause
     await record(controller, 1, "n2", max_age_ms=200)
     await until_items(controller, failed, missing)
     await set_policy(controller, Spec())
@@ -396,7 +396,7 @@ async def test_an_operator_demands_and_does_not_decide(tmp_path: Path) -> None:
         await controller.stub.CreateRoleBinding(binding, **ADMIN)
         attestation, denied = controller.stub, grpc.StatusCode.PERMISSION_DENIED
         demand = attestation_pb2.AttestNodeRequest(name="nodes/n1")
-        assert (await attestation.AttestNode(demand, **ALICE)).HasField("demand_time")
+        assert (await attestation.AttestNode(demand, **ALICE)).HasField("trigger_time")
         policy = attestation_pb2.UpdateAttestationPolicyRequest(policy={"name": POLICY, "spec": {}})
         await refuses(denied, attestation.UpdateAttestationPolicy(policy, **ALICE))
         acceptance = attestation_pb2.AcceptMeasurementsRequest(

@@ -62,7 +62,7 @@ class Auditor:
         if spec_reason := getattr(fields.get("spec"), "reason", ""):
             why += f"; {spec_reason}"
         assert (record.principal, record.justification) == ("user:operator", why)
-        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
+        assert record.origin == audit_pb2.AUDIT_ORIGIN_DECLARED_CONSOLE
         assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
         assert "/" in record.resource
         if "name" in fields and not fields["name"].startswith("conflicts/"):

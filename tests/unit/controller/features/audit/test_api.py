@@ -76,7 +76,7 @@ async def verified(at: Controller, **fields: Any) -> list[audit_pb2.VerifyAuditR
 
 def faults(steps: list[audit_pb2.VerifyAuditResponse]) -> dict[str, str]:
     return {
-        stream_pb2.Lane.Name(s.stream.stream.lane): s.stream.fault for s in steps if s.stream.fault
+        stream_pb2.Lane.Name(s.stream.stream.lane): s.stream.error for s in steps if s.stream.error
     }
 
 
@@ -263,7 +263,7 @@ async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
     assert steps[0].progress.commits_total == top.state.next_offset
     streams = [s.stream for s in steps if s.WhichOneof("step") == "stream"]
     assert len(streams) == len(top.state.streams)
-    assert all(s.intact and s.seals and not s.fault for s in streams)
+    assert all(s.intact and s.seals and not s.error for s in streams)
     own = next(
         s
         for s in streams
@@ -271,7 +271,7 @@ async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
     )
     assert (own.events, own.seals) == (5, 5)
     summary = steps[-1].summary
-    assert (summary.streams, summary.faulty_streams) == (len(streams), 0)
+    assert (summary.streams, summary.corrupt_streams) == (len(streams), 0)
     assert summary.head_hash == (await top.replica.log.head()).hash.hex()
     one_lane = await verified(top, domain="edge-zone-a1")
     lanes = {s.stream.stream.lane for s in one_lane if s.WhichOneof("step") == "stream"}
@@ -292,7 +292,7 @@ async def test_a_byte_changed_in_the_stored_log_is_found_and_named(
     assert set(found) == {AUDIT, LOG}
     assert f"(commit {offset})" in found[AUDIT]
     assert f"before offset {offset + 1} " in found[LOG]
-    assert steps[-1].summary.faulty_streams == 2
+    assert steps[-1].summary.corrupt_streams == 2
 
 
 async def test_a_byte_changed_outside_all_events_is_found_by_the_logs_own_chain(

@@ -44,7 +44,7 @@ from tests.unit.controller.features.supply.signers import enveloped, provenance
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.unlinked_federation import Federation, federation_in
-from tools.lab.swtpm import Maker
+from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
 #: Their side effects change no resource: they wake the controller's own work, or record the caller's trust bundle.
@@ -96,7 +96,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         "IssueCommand", "issue", "action.ping", targets={"nodes": ["n1"]}, action={"ping": {}}
     )
     await check("CancelCommand", "cancel", "command_cancel", name=issued.command.name)
-    await check("AttestNode", "attest", "attestation_demand", **n1)
+    await check("AttestNode", "attest", "attestation_trigger", **n1)
     measured = ATTESTATION.message(measurements_digest=DIGEST, public_key=bytes(32))
     await top.write(Key("global", "nodes/n1", ATTESTATION), measured)
     await check(
@@ -227,13 +227,23 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     await check("ImportEndorsementKeys", "import", "-> boxed", domain="global", entries=entries)
     name = f"domains/global/endorsement-keys/{'a' * 20}"
     await check("DeleteEndorsementKey", "delete", "boxed ->", name=name)
-    first, second = ({"certificates": Maker().root_pem.decode()} for _ in range(2))
+    first, second = ({"certificates": Manufacturer().root_pem.decode()} for _ in range(2))
     await check(
-        "CreateTpmMaker", "create", "certificates", domain="global", maker_id="m", spec=first
+        "CreateTpmManufacturer",
+        "create",
+        "certificates",
+        domain="global",
+        manufacturer_id="m",
+        spec=first,
     )
-    name = "domains/global/tpm-makers/m"
-    await check("UpdateTpmMaker", "update", "certificates", maker={"name": name, "spec": second})
-    await check("DeleteTpmMaker", "delete", "certificates", name=name)
+    name = "domains/global/tpm-manufacturers/m"
+    await check(
+        "UpdateTpmManufacturer",
+        "update",
+        "certificates",
+        manufacturer={"name": name, "spec": second},
+    )
+    await check("DeleteTpmManufacturer", "delete", "certificates", name=name)
     policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}
     await check("UpdateSupplyPolicy", "update", "level:  -> 2", policy=policy)
     policy = {
@@ -260,7 +270,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("ImportBundle", "import", "", data=b"".join(each.data for each in pieces))
     await until(lambda: top.audited("conflict.recorded"), "the conflict")
     [recorded] = top.audited("conflict.recorded")
-    assert recorded.way == audit_pb2.AUDIT_WAY_CONFLICT
+    assert recorded.origin == audit_pb2.AUDIT_ORIGIN_CONFLICT
     assert [(each.old_value, each.new_value) for each in recorded.changes] == [("v2", "v1")]
     [conflict] = (await check.call("ListConflicts")).conflicts
     lost = zone.state.siblings(Key("z", "policies/p", POLICY))[0]

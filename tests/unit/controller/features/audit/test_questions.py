@@ -181,7 +181,7 @@ async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
     await call(top, "BatchCreateNodes", items=items)
     [first], [last] = await asked(top, resource="b0"), await asked(top, resource="b499")
     assert {each.resource for each in first.changes} == {"nodes/b0"}
-    assert (last.changes_cut, last.changes[0].new_value) == (True, "(cut)")
+    assert (last.changes_truncated, last.changes[0].new_value) == (True, "(cut)")
     entry = (await call(top, "ListAuditEntries")).entries[0]
     entry.record.justification = "\N{ROCKET}" * 1024
     assert len(frame_of(entry)) < MAX_MESSAGE_BYTES
@@ -270,14 +270,14 @@ async def test_reason_and_way_survive_forwarding_and_a_cut(tmp_path: Path) -> No
         await create("n1", "console")
         [record] = await asked(root, resource="n1")
         assert (record.justification, list(record.via)) == ("new mast", [zone.name])
-        assert record.way == audit_pb2.AUDIT_WAY_DECLARED_CONSOLE
+        assert record.origin == audit_pb2.AUDIT_ORIGIN_DECLARED_CONSOLE
 
         await root.stop()
         await until(lambda: not zone.links.link_up(root.name), "the cut")
         await create("n2", "rollout")  # No client can claim a controller's way.
         [record] = await asked(zone, resource="n2")
         assert (record.justification, record.reason) == ("new mast", "UNCONFIRMED")
-        assert record.way == audit_pb2.AUDIT_WAY_API
+        assert record.origin == audit_pb2.AUDIT_ORIGIN_API
 
 
 async def send(top: Controller, method: str, who: Any = PRINCIPAL, **fields: Any) -> Any:

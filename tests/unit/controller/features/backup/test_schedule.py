@@ -54,7 +54,7 @@ async def attempt(
 ) -> str:
     """Runs a schedule that keeps one backup, until its first attempt has ended. Returns the problem, if any."""
     replica = at.replica
-    replica.config = replace(replica.config, backup=BackupSection(str(directory), kept=1))
+    replica.config = replace(replica.config, backup=BackupSection(str(directory), keep=1))
     stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
     new_backup = new_backup or (lambda: BackupMaker(BackupSources(replica, *stores, None)))
     scheduled = BackupSchedule(replica, new_backup)
@@ -92,7 +92,7 @@ async def test_to_keep_fewer_backups_makes_room_for_the_next_one(
 ) -> None:
     monkeypatch.setattr(schedule, "RESERVED_BYTES", 1 << 62)
     *_, newest = (earlier(directory, year) for year in (1991, 1992, 1993))
-    assert "lower backup.kept" in await attempt(leader, directory)
+    assert "lower backup.keep" in await attempt(leader, directory)
     assert backups(directory) == [newest]
 
 

@@ -195,15 +195,15 @@ async def test_only_a_child_can_be_limited(root: Controller) -> None:
 
 async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: Controller) -> None:
     await create(root, "a")
-    spec = domain_pb2.DomainSpec(kept_data=[data_policy_pb2.DATA_KIND_BLOBS])
+    spec = domain_pb2.DomainSpec(restricted_data=[data_policy_pb2.DATA_KIND_BLOBS])
     for domain, expected in [("a", grpc.StatusCode.INVALID_ARGUMENT), ("global", None)]:
         changed = domain_pb2.Domain(name=f"domains/{domain}", spec=spec)
         call = root.stub.UpdateDomain(domain_pb2.UpdateDomainRequest(domain=changed))
         if expected is None:
-            assert (await call).domain.spec.kept_data == spec.kept_data
+            assert (await call).domain.spec.restricted_data == spec.restricted_data
         else:
             code, info, _ = await refusal(call)
-            assert (code, info.metadata["field"]) == (expected, "spec.kept_data")
+            assert (code, info.metadata["field"]) == (expected, "spec.restricted_data")
 
 
 async def test_domain_that_holds_something_is_not_deleted(root: Controller) -> None:

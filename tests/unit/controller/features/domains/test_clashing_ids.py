@@ -11,7 +11,7 @@ import pytest
 from controller.fleet.desired.effective import effective_state
 from controller.fleet.facts import exists
 from federation.events.aspects import (
-    ATTESTATION_DEMAND,
+    ATTESTATION_TRIGGER,
     COMMAND,
     LIFECYCLE,
     PLACEMENT,
@@ -117,8 +117,8 @@ async def test_forwarded_writes_mean_the_node_of_the_zone(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
-    assert top.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_DEMAND))
-    assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_DEMAND))
+    assert top.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_TRIGGER))
+    assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_TRIGGER))
 
 
 async def test_a_forwarded_batch_means_the_nodes_of_the_zone(tree: Tree) -> None:

@@ -73,7 +73,7 @@ async def retire(place: Controller, domain: str, **fields: Any) -> Any:
 async def close_zone(tree: Tree) -> None:
     """Switches the zone off, and waits until the root knows that."""
     await tree["zone"].stop()
-    await shows(tree["global"], "CONTROLLER_CUT_OFF")
+    await shows(tree["global"], "CONTROLLER_DISCONNECTED")
 
 
 async def attention(place: Controller) -> dict[str, str]:
@@ -255,7 +255,7 @@ async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: 
     await zone.create_policy("zone", "meanwhile")
 
     await until(lambda: "was retired" in zone.links.peers()[0].last_error, "the refusal")
-    told = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_CUT_OFF"))["DOMAIN_RETIRED"]
+    told = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_DISCONNECTED"))["DOMAIN_RETIRED"]
     assert "by user:alice (closed); region-control has received nothing of it since 2" in told
     assert zone.knows("zone", "meanwhile")
     assert await nodes(zone) == ["n1"]

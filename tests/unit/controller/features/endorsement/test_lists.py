@@ -1,4 +1,4 @@
-"""Lists of endorsement keys, makers and the demand, through `souverixctl` and real controllers."""
+"""Lists of endorsement keys, manufacturers and the demand, through `souverixctl` and real controllers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.controller.features.rotation import rotating
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import root_served
-from tools.lab.swtpm import Maker
+from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
 
@@ -64,10 +64,10 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield root
 
 
-async def test_a_makers_file_is_imported_as_it_comes(root: Controller) -> None:
+async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) -> None:
     first, second = (new_tls_key().public_key() for _ in range(2))
     pem = first.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-    padded = base64.b64encode(Maker().certify(second) + b"\xff" * 9).decode()
+    padded = base64.b64encode(Manufacturer().certify(second) + b"\xff" * 9).decode()
     lines = [f'SN-A;"{pem}";;7;red;till, eu', "", f"SN-B;{padded};south;;;"]
     lines += [f"n{n};{key(n).upper()};;;;" for n in range(BATCH_ENTRIES)]
     command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
@@ -165,18 +165,26 @@ async def test_a_domain_cannot_lift_the_demand_of_one_above(root: Controller) ->
     assert "because global above it requires them" in said
 
 
-async def test_a_maker_counts_in_its_domain_and_below(root: Controller, tmp_path: Path) -> None:
-    maker, public = Maker(), new_tls_key().public_key()
-    (tmp_path / "root.der").write_bytes(to_der(maker.root))
+async def test_a_manufacturer_counts_in_its_domain_and_below(
+    root: Controller, tmp_path: Path
+) -> None:
+    manufacturer, public = Manufacturer(), new_tls_key().public_key()
+    (tmp_path / "root.der").write_bytes(to_der(manufacturer.root))
 
     def trusting() -> list[str]:
-        proof = (maker.certify(public), public, wall_clock_ms())
-        return [each for each in ("north", "south") if hardware.maker_of(root.state, each, *proof)]
+        proof = (manufacturer.certify(public), public, wall_clock_ms())
+        return [
+            each
+            for each in ("north", "south")
+            if hardware.manufacturer_of(root.state, each, *proof)
+        ]
 
-    await run(root, f"create tpm-maker north/acme --certificates {tmp_path}/root.der", "alice")
+    await run(
+        root, f"create tpm-manufacturer north/acme --certificates {tmp_path}/root.der", "alice"
+    )
     assert trusting() == ["north"]
-    await run(root, f"create tpm-maker global/acme --certificates {tmp_path}/root.der")
-    await run(root, "delete tpm-maker global/acme", "alice", fails=True)
+    await run(root, f"create tpm-manufacturer global/acme --certificates {tmp_path}/root.der")
+    await run(root, "delete tpm-manufacturer global/acme", "alice", fails=True)
     assert trusting() == ["north", "south"]
 
 

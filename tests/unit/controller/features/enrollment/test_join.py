@@ -91,11 +91,11 @@ async def test_each_wrong_attempt_has_its_own_reason_and_is_audited(zone: Enroll
     damaged = good[:-4] + bytes(4)
     attempts = {
         "JOIN_TOKEN_UNKNOWN": (f"{domain}.{token_id}.{'0' * 64}", "edge-7", good),
-        "JOIN_TOKEN_FOREIGN": (f"elsewhere.{token_id}.{secret}", "edge-7", good),
+        "JOIN_TOKEN_WRONG_DOMAIN": (f"elsewhere.{token_id}.{secret}", "edge-7", good),
         "ENROLLMENT_NODE_MISMATCH": (token, "edge-8", good),
         "INVALID_ARGUMENT": (token, "Edge 7", good),
         "CERTIFICATE_MALFORMED": (token, "edge-7", b"no request"),
-        "CERTIFICATE_KEY_UNFIT": (token, "edge-7", damaged),
+        "CERTIFICATE_KEY_UNSUPPORTED": (token, "edge-7", damaged),
         "CERTIFICATE_TOO_LARGE": (token, "edge-7", bytes(20_000)),
     }
     for reason, (shown, node, request) in attempts.items():
@@ -285,7 +285,7 @@ async def test_a_recovery_must_be_proven_and_in_time(zone: Enrolling) -> None:
         )
         return (await refused(call))[1]
 
-    assert await attempt(old, stranger.key) == "RENEWAL_PROOF_WRONG"
+    assert await attempt(old, stranger.key) == "RENEWAL_PROOF_INVALID"
     assert await attempt(old, old.key, bytes(32)) == "RECOVERY_NONCE_UNKNOWN"
     assert await attempt(late, late.key) == "RECOVERY_TOO_LATE"
     assert await attempt(person, person.key) == "RENEWAL_NOT_A_MACHINE"

@@ -183,14 +183,14 @@ async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolli
 async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolling) -> None:
     for_child = await token_for(parent, CONTROLLER, name="zone-1")
     for_node = await token_for(parent, NODE)
-    with pytest.raises(JoinRefused, match="JOIN_TOKEN_OTHER_KIND"):
+    with pytest.raises(JoinRefused, match="JOIN_TOKEN_WRONG_KIND"):
         await Child().join(for_node)
     as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_request(new_tls_key()))
     for call in (
         parent.join.JoinUser(as_user),
         parent.enroll(for_child.secret, "n", new_tls_key()),
     ):
-        assert await reason_of(call) == "JOIN_TOKEN_OTHER_KIND"
+        assert await reason_of(call) == "JOIN_TOKEN_WRONG_KIND"
     await Child().join(for_child)
     assert (await parent.enroll(for_node.secret, "n", new_tls_key())).HasField("issued")
 
@@ -236,7 +236,7 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
-async def test_a_token_ends_with_the_role_of_its_maker(parent: Enrolling) -> None:
+async def test_a_token_ends_with_the_role_of_its_manufacturer(parent: Enrolling) -> None:
     spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:gail"]}
     binding = access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="gail", spec=spec)
     await parent.stub.CreateRoleBinding(binding)

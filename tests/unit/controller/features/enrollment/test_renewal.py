@@ -194,7 +194,7 @@ async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enr
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "IDENTITY_MISMATCH")
     assert "node:edge-8 asks for a certificate of node:edge-7" in text
     _, info, _ = await refusal(asked(zone, relay, due, signer=relay.key))
-    assert info.reason == "RENEWAL_PROOF_WRONG"
+    assert info.reason == "RENEWAL_PROOF_INVALID"
     _, info, _ = await refusal(asked(zone, None, due))
     assert info.reason == "ACCESS_DENIED"
     assert (await asked(zone, relay, due)).issued.certificates
@@ -207,7 +207,7 @@ async def test_that_no_authority_is_held_is_no_refusal_for_the_audit_log() -> No
         await service.renew_certificate(
             renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here")
         )
-    assert caught.value.reason == "AUTHORITY_NOT_HELD"
+    assert caught.value.reason == "CA_UNAVAILABLE"
     assert refusal_in(caught.value) is None
 
 
@@ -238,7 +238,7 @@ async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
     write_roots(tmp_path, below.certificates[-1:])
     old = read(tmp_path)
     _, info, text = await refusal(asked(zone, old, old))
-    assert info.reason == "RENEWAL_FOREIGN", text
+    assert info.reason == "RENEWAL_WRONG_DOMAIN", text
     assert not zone.audited("certificate.renewed")
 
 

@@ -68,7 +68,7 @@ def confirmation(shown: Credentials, key: TlsKey, order: str) -> join_pb2.Confir
 async def test_only_a_node_in_an_emergency_is_told_to_wipe_itself(zone: Enrolling) -> None:
     lost, other = certificate(zone, "edge-7"), certificate(zone, "edge-8")
     person = certificate(zone, "edge-7", Kind.USER)
-    assert await order(zone, lost) == "NO_WIPE_ORDERED"
+    assert await order(zone, lost) == "WIPE_NOT_REQUESTED"
     revoked = revocation_pb2.RevokedIdentity(principal="user:edge-7")
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(identity=revoked, reason="lost")
@@ -76,7 +76,7 @@ async def test_only_a_node_in_an_emergency_is_told_to_wipe_itself(zone: Enrollin
     await begin_emergency(zone, "edge-7")
     assert (await order(zone, lost)).startswith("global/nodes/edge-7/")
     for shown in (other, person):
-        assert await order(zone, shown) == "NO_WIPE_ORDERED"
+        assert await order(zone, shown) == "WIPE_NOT_REQUESTED"
 
 
 async def test_a_confirmation_counts_once_and_for_its_order_only(zone: Enrolling) -> None:
@@ -90,13 +90,13 @@ async def test_a_confirmation_counts_once_and_for_its_order_only(zone: Enrolling
         confirmation(other, other.key, ordered),
     ):
         _, info, _ = await refusal(zone.join.ConfirmWipe(forged))
-        assert info.reason == "WIPE_PROOF_WRONG"
+        assert info.reason == "WIPE_PROOF_INVALID"
     assert (await lifecycle(zone, "edge-7")).wipe_not_confirmed
 
     for _ in range(2):  # The first answer may have been lost.
         await zone.join.ConfirmWipe(confirmation(lost, lost.key, ordered))
     assert (await lifecycle(zone, "edge-7")).phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
-    assert await order(zone, lost) == "NO_WIPE_ORDERED"
+    assert await order(zone, lost) == "WIPE_NOT_REQUESTED"
     assert (await lifecycle(zone, "edge-8")).wipe_not_confirmed
     (record,) = zone.audited("node.wiped")
     assert record.principal == "node:edge-7"

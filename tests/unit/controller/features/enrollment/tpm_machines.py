@@ -20,7 +20,7 @@ from controller.fleet.enrollment import hardware
 from controller.fleet.enrollment.enrollments import subject_of_tpm
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MAKER
+from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2, nodelink_pb2
 from souverix.internal.v1.facts_pb2 import Existence
@@ -106,8 +106,10 @@ class Site:
         )
 
     async def trust(self, machine: Machine, domain: str = DOMAIN) -> None:
-        spec = endorsement_pb2.TpmMakerSpec(certificates=machine.swtpm.maker.root_pem.decode())
-        await self._write(domain, "tpm-makers/acme", TPM_MAKER, spec)
+        spec = endorsement_pb2.TpmManufacturerSpec(
+            certificates=machine.swtpm.manufacturer.root_pem.decode()
+        )
+        await self._write(domain, "tpm-manufacturers/acme", TPM_MANUFACTURER, spec)
 
     async def demand_hardware(self) -> None:
         await self._write(

@@ -82,7 +82,10 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
     assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
     [ruled] = controller.audited("node.quarantined")
-    assert (ruled.way, ruled.changes[0].new_value) == (audit_pb2.AUDIT_WAY_RULE, "QUARANTINED")
+    assert (ruled.origin, ruled.changes[0].new_value) == (
+        audit_pb2.AUDIT_ORIGIN_RULE,
+        "QUARANTINED",
+    )
 
 
 async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:

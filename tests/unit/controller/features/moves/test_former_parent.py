@@ -148,6 +148,6 @@ async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successo
         )
 
     await until(lambda: withdrawn() == [1000], "the theft at the successor")
-    request = rotation_pb2.StartRotationRequest(domain="zone", stolen_time={"seconds": 1})
+    request = rotation_pb2.StartRotationRequest(domain="zone", compromise_time={"seconds": 1})
     with pytest.raises(grpc.aio.AioRpcError, match="zone-b has kept the key"):
         await root.stub.StartRotation(request, metadata=PRINCIPAL)

@@ -136,7 +136,7 @@ async def test_an_update_neither_hinders_nor_hides_a_decision(
 
 @pytest.mark.parametrize(
     ("text", "count"),
-    [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("shown_phase = UPDATING", 1)],
+    [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("display_phase = UPDATING", 1)],
 )
 async def test_changes_select_by_the_recorded_phase(
     active: Controller, text: str, count: int
@@ -322,4 +322,4 @@ async def test_bad_questions_are_refused(
         code, info, _ = await refusal(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     monkeypatch.setattr(fleet_events, "MAX_NODES", 0)
-    assert (await refusal(listed(active)))[1].reason == "PAST_TOO_WIDE"
+    assert (await refusal(listed(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"

@@ -56,10 +56,10 @@ async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Cont
         "1.4.6",
         "1.4.5",
     ]
-    assert [e.standing for e in reports] == [
-        history_pb2.EVENT_STANDING_CURRENT,
-        history_pb2.EVENT_STANDING_SUPERSEDED,
-        history_pb2.EVENT_STANDING_SUPERSEDED,
+    assert [e.status for e in reports] == [
+        history_pb2.EVENT_STATUS_CURRENT,
+        history_pb2.EVENT_STATUS_SUPERSEDED,
+        history_pb2.EVENT_STATUS_SUPERSEDED,
     ]
     newest = reports[0]
     assert (newest.controller, newest.domain) == ("global-control", "global")
@@ -89,7 +89,7 @@ async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
 
     placements = await events(upgraded, aspects=["placement", "lifecycle"])
 
-    current = [e for e in placements if e.standing == history_pb2.EVENT_STANDING_CURRENT]
+    current = [e for e in placements if e.status == history_pb2.EVENT_STATUS_CURRENT]
     assert {(e.aspect, e.domain) for e in current} == {
         ("placement", "edge-a1"),
         ("lifecycle", "edge-a1"),
@@ -152,7 +152,7 @@ async def test_events_of_the_node_are_history_only(upgraded: Controller) -> None
     assert [e.document["severity"] for e in told_by_node] == [
         "EVENT_SEVERITY_INFO", "EVENT_SEVERITY_ERROR", "EVENT_SEVERITY_INFO",
     ]  # fmt: skip
-    assert {e.standing for e in told_by_node} == {history_pb2.EVENT_STANDING_UNSPECIFIED}
+    assert {e.status for e in told_by_node} == {history_pb2.EVENT_STATUS_UNSPECIFIED}
     severe = await events(upgraded, min_severity=ERROR)
     assert [e.aspect for e in severe].count("local_event") == 1
     assert len(severe) == len(await events(upgraded)) - 2
@@ -219,7 +219,7 @@ async def test_times_without_an_answer_are_refused(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
     monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
     code, info, _ = await refusal(upgraded.stub.GetNode(before))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_OUT_OF_REACH")
+    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
 
 
 @seeds(1, thorough=3)
@@ -319,10 +319,10 @@ async def test_a_list_of_the_past_that_is_too_wide_or_too_far_is_refused(
     assert not (await upgraded.stub.ListNodes(request)).nodes
     monkeypatch.setattr(node_past, "MAX_AHEAD_BYTES", 1)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_OUT_OF_REACH")
+    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     monkeypatch.setattr(node_past, "MAX_PAST_NODES", 0)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "PAST_TOO_WIDE")
+    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
     request.as_of_time.FromSeconds(int(time.time()) + 3600)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")

@@ -86,4 +86,4 @@ async def test_late_write_of_a_cut_off_zone_is_carried_over_once_and_audited(
         assert carried.body().region == "late"
         assert carried.principal == "user:bob"
         actions = [item.write.body().action for item in root.replica.state.audits]
-        assert actions.count("node.late_writes_carried") == 1
+        assert actions.count("node.late_writes_copied") == 1

@@ -64,7 +64,7 @@ class Fleet(Neighbours):
 
 def decided(report: Any) -> set[str]:
     """Returns the ids of the resources; those decided above the link with "^"."""
-    return {"^" * d.above + d.entry.record.resource.rpartition("/")[2] for d in report.decisions}
+    return {"^" * d.upstream + d.entry.record.resource.rpartition("/")[2] for d in report.decisions}
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ async def test_what_is_open_is_listed_until_it_is_settled(fleet: Fleet) -> None:
         report = await fleet.report(at)
         assert decided(report) == {"n1", "^n1", f"^{issued.id}"}
         assert {
-            (each.above, each.entry.record.principal, change.old_value, change.new_value)
+            (each.upstream, each.entry.record.principal, change.old_value, change.new_value)
             for each in report.decisions
             for change in each.entry.record.changes
             if change.field.endswith("target_version")

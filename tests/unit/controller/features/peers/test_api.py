@@ -170,8 +170,8 @@ async def test_status_names_the_leader_its_token_and_the_logs_head(
     assert status.head_hash == head.hash.hex()
     assert status.connected_nodes == 3
     assert status.version
-    assert list(status.kept_history) == [
-        controller_pb2.KeptHistory(reports_days=30, state_days=400)
+    assert list(status.retained_history) == [
+        controller_pb2.RetainedHistory(reports_days=30, state_days=400)
     ]
     assert not status.HasField("sync")
     child = await federation.start_below(top, "region-a-control", "region-a")

@@ -68,7 +68,7 @@ async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
                 SimpleNamespace(replica=replica),
                 0 if mode == "enforce" else leaderships,
             )
-            authorities = partial(records, place, "certificate_authority.stated")
+            authorities = partial(records, place, "certificate_authority.published")
             await until(authorities, "the CA")
             told_often = partial(is_told, place, "access.not_enforced", expected)
             await until(told_often, "word of each leadership")

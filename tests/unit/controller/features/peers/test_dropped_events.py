@@ -60,7 +60,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         await top.stop()
         await top.start(top.state.validity.to_preload())
         await top.receive_from(zone)
-        await until(lambda: top.audited("events.returned"), "the correction")
+        await until(lambda: top.audited("events.recovered"), "the correction")
         assert not items(top)
         assert top.audited("events.dropped") == [audit]
 

@@ -198,7 +198,7 @@ async def test_a_refused_run_is_listed_until_it_is_discarded(tree: Tree) -> None
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
     assert receipt is Receipt.QUARANTINED
     [shown] = await held(tree.region)
-    assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REFUSED, ZONE_CONTROL)
+    assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
     request = controller_pb2.DecideUnappliedBatchRequest(name=shown.name, reason="forged")
     for decision, error in ((0, InvalidWrite), (controller_pb2.BATCH_DECISION_ACCEPT, WrongState)):
         request.decision = decision  # type: ignore[assignment]

@@ -110,7 +110,7 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
             (node, f".{each.field}", each.old_value, each.new_value)
             for each in shown.effects
             for node in each.nodes
-            if not each.overruled_by
+            if not each.overridden_by
         }
         assert shown.changed_node_count == len({each[0] for each in changed})
 
@@ -119,7 +119,7 @@ async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
     stronger = "domains/region/policies/strict"
     await create(served, stronger, enforced=True, tags=["lab"], components=app("5"))
     shown = await preview(served, spec={"components": app("1", {"a": 1, "b": 1})})
-    assert {(e.field, e.overruled_by, *e.nodes) for e in shown.effects if e.overruled_by} == {
+    assert {(e.field, e.overridden_by, *e.nodes) for e in shown.effects if e.overridden_by} == {
         ("components.app.target_version", stronger, "tagged"),
         ("components.app.target_version", "node", "own"),
         ("components.app.configuration.a", "node", "own"),

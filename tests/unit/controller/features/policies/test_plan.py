@@ -37,13 +37,13 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
         yield served
 
 
-async def publish(controller: Controller, version: str, no_way_back: str = "") -> None:
+async def publish(controller: Controller, version: str, irreversible_reason: str = "") -> None:
     spec = artifact_pb2.ArtifactSpec(
         kind="ARTIFACT_KIND_PACKAGE",
         component=APP,
         version=version,
         digest=sha256_digest(version.encode()),
-        no_way_back=no_way_back,
+        irreversible_reason=irreversible_reason,
     )
     await controller.stub.CreateArtifact(
         artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"app-{version[0]}", spec=spec)
@@ -85,7 +85,7 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
     reply = await preview(
         controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10}
     )
-    assert (waves_in(reply), reply.obstacles) == ([(1, 0), (3, 1)], [])
+    assert (waves_in(reply), reply.blockers) == ([(1, 0), (3, 1)], [])
     assert [(each.name, each.ready, each.deferred) for each in reply.plan.domains] == [(ROOT, 4, 1)]
     assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
 
@@ -98,8 +98,8 @@ async def test_a_plan_includes_nodes_that_were_just_created(controller: Controll
 async def test_the_first_wave_always_has_an_available_node(controller: Controller) -> None:
     await add_nodes(controller, "away", is_live=False)
     waves = [{"node_filter": "id = away"}]
-    (obstacle,) = (await preview(controller, waves=waves)).obstacles
-    assert "wait for a canary" in obstacle
+    (blocker,) = (await preview(controller, waves=waves)).blockers
+    assert "wait for a canary" in blocker
     await add_nodes(controller, "n1", "n2")
     assert waves_in(await preview(controller, waves=waves)) == [(1, 1), (1, 0)]
 
@@ -112,8 +112,8 @@ async def test_an_unreachable_threshold_is_an_obstacle(
     controller: Controller, threshold: dict[str, int], shortfall: str
 ) -> None:
     await add_nodes(controller, "n1", "n2")
-    (obstacle,) = (await preview(controller, waves=[{"percent": 100, **threshold}])).obstacles
-    assert shortfall in obstacle
+    (blocker,) = (await preview(controller, waves=[{"percent": 100, **threshold}])).blockers
+    assert shortfall in blocker
 
 
 async def test_a_mistyped_version_or_component_is_reported(controller: Controller) -> None:
@@ -145,7 +145,7 @@ async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
     controller: Controller,
 ) -> None:
     _, info, _ = await refusal(publish(controller, "3.0", " "))
-    assert info.metadata["field"] == "spec.no_way_back"
+    assert info.metadata["field"] == "spec.irreversible_reason"
     await publish(controller, "3.0", "it migrates")
     await add(controller, "n1")
     await add(controller, "migrated", "3.0")
@@ -195,10 +195,10 @@ async def test_a_partial_plan_finds_a_rare_downgrade_and_counts_all_nodes(
 async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     modem = {"modem": {"target_version": "1.1"}}
-    (obstacle,) = (await preview(controller, modem)).obstacles
-    assert obstacle.endswith("the nodes have app")
+    (blocker,) = (await preview(controller, modem)).blockers
+    assert blocker.endswith("the nodes have app")
     await add(controller, "n2")
-    assert not (await preview(controller, modem)).obstacles
+    assert not (await preview(controller, modem)).blockers
 
 
 async def test_status_warns_of_a_component_only_if_no_node_has_it(controller: Controller) -> None:

@@ -29,7 +29,7 @@ class Site:
         self.ledger = Ledger(budget)
         self.used = 0
         #: The last that was heard of each holder below.
-        self.lacking: dict[str, int] = {}
+        self.needed: dict[str, int] = {}
         self.missing = 0
 
     @property
@@ -58,8 +58,8 @@ def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
         site, what = chance.choice(sites), chance.random()
         if what < 0.5:
             wanted = chance.randint(0, 4) if site in zones else 0
-            settled = settle(site.ledger, site.used, wanted, site.lacking)
-            site.ledger, site.missing = settled.ledger, settled.lacking
+            settled = settle(site.ledger, site.used, wanted, site.needed)
+            site.ledger, site.missing = settled.ledger, settled.needed
             began = chance.randint(0, settled.available)
             site.used += began
             if site in zones:
@@ -100,7 +100,7 @@ def told_by(site: Site) -> list[Callable[[], None]]:
         known = above.ledger.below.get(holder, Account())
         heard = known._replace(returned=max(known.returned, returned))
         above.ledger = replace(above.ledger, below={**above.ledger.below, holder: heard})
-        above.lacking[holder] = missing
+        above.needed[holder] = missing
 
     told: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
     above = site.above
@@ -118,7 +118,7 @@ def test_it_would_be_exceeded_if_a_restored_log_kept_its_places() -> None:
 
 def test_nodes_get_places_until_all_are_in_use() -> None:
     settled = settle(Ledger(3), 1, 5, {})
-    assert (settled.available, settled.lacking) == (2, 3)
+    assert (settled.available, settled.needed) == (2, 3)
 
 
 def test_places_that_nobody_needs_are_returned() -> None:

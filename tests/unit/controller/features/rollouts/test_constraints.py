@@ -68,8 +68,8 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Cont
     told = await explained(controller)
     assert told.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
     node = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
-    obstacle = node.node.effective_desired_state.change_obstacle
-    assert list(obstacle.reasons) == [told.nodes[0].reason]
+    blocker = node.node.effective_desired_state.change_blocker
+    assert list(blocker.reasons) == [told.nodes[0].reason]
     await restrict(controller)
     await until(lambda: step_state(controller, "n1") is State.UPDATING)
 

@@ -191,7 +191,7 @@ async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Contr
         )
         (forecast,) = (await served.stub.IssueCommand(request, **ADMIN)).forecasts
         assert not forecast.waiting_count
-        return forecast.ready_count, forecast.held_count
+        return forecast.ready_count, forecast.blocked_count
 
     await add_node(served, "n2", desired_state={"constraints": {"min_battery_pct": 30}})
     empty = node_pb2.ActualState(runtime={"battery_pct": 5})

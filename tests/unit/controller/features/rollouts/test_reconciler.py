@@ -167,7 +167,7 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     records = [item.write.body() for item in controller.replica.state.audits]
     progress = [each for each in records if each.action == "rollout.progressed"]
     assert [each.details["released_waves"] for each in progress] == ["1", "2"]
-    assert progress[1].way == audit_pb2.AUDIT_WAY_ROLLOUT
+    assert progress[1].origin == audit_pb2.AUDIT_ORIGIN_ROLLOUT
     assert [(each.old_value, each.new_value) for each in progress[1].changes] == [("1", "2")]
 
 

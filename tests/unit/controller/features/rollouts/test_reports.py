@@ -99,7 +99,7 @@ async def test_an_explanation_shows_problems_first_and_counts_the_rest(
 async def is_held(controller: Controller) -> bool:
     await controller.clock.advance(seconds=10)
     reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
-    return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_HELD for each in reply.items)
+    return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED for each in reply.items)
 
 
 async def test_a_stalled_job_needs_attention_until_it_is_deleted(controller: Controller) -> None:

@@ -76,9 +76,9 @@ def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     rollout = Rollout(Run(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
     for zone in "ab":
         root.declare(zone, ROOT)
-    forged = RolloutRun(holder="b/1", above={"top/1": RolloutAccount(granted=2, returned=2)})
+    forged = RolloutRun(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})
     root.submit(lambda p: p.write(*rollout.run.key_in("a"), forged, principal="controller:a"))
-    before = RolloutRun(holder="top/1", below={"b/1": RolloutAccount(granted=2)})
+    before = RolloutRun(holder="top/1", downstream={"b/1": RolloutAccount(granted=2)})
     around = surroundings_of(root.state, rollout, ["b"])
     assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
 

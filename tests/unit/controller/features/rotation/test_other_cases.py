@@ -58,9 +58,7 @@ async def test_a_root_that_never_meets_a_network_signs_by_files(tree: Tree, tmp_
     write_authority(offline, tree.operator.root.certificates, to_pem(tree.operator.root.key))
     await run(tree, "pki", "rotation", "start", ROOT, at=ROOT)
     await run(tree, "pki", "rotation", "sign", ROOT, "--request-out", request, at=ROOT)
-    await run(
-        tree, "pki", "issue-ca", ROOT, "--authority", offline, "--csr", request, "--out", signed
-    )
+    await run(tree, "pki", "issue-ca", ROOT, "--ca-dir", offline, "--csr", request, "--out", signed)
     await run(tree, "pki", "rotation", "sign", ROOT, "--certificate", signed / "ca.pem", at=ROOT)
     for step in (SWITCH, FINISH):
         await to_thread(tree.operator.advance, ROOT, step)
@@ -72,17 +70,17 @@ async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
 ) -> None:
     await tree.stop(ZONE)
     config, signed = tree.federation.config_path(ZONE), tmp_path / "signed"
-    unneeded = r"(?m)^(\[authority]\ndirectory = .*|enrollment_address = .*)$"
+    unneeded = r"(?m)^(\[ca]\ndirectory = .*|enrollment_address = .*)$"
     config.write_text(re.sub(unneeded, "", config.read_text()))
     await tree.start(ZONE)
     files, above = tree.hosts[ZONE].config.tls, tree.federation.certificates.authority(REGION)
     assert files is not None
     await to_thread(tree.operator.start, ZONE)
-    await run(tree, "pki", "issue-ca", ZONE, "--authority", above, "--out", signed)
+    await run(tree, "pki", "issue-ca", ZONE, "--ca-dir", above, "--out", signed)
     await run(tree, "pki", "rotation", "sign", ZONE, "--certificate", signed, at=ROOT)
     await to_thread(tree.operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {f"controller:{ZONE}-control": MANUAL})
-    issue = ("pki", "issue", "controller", f"{ZONE}-control", "--authority", signed)
+    issue = ("pki", "issue", "controller", f"{ZONE}-control", "--ca-dir", signed)
     await run(tree, *issue, "--replace", "--out", files.directory)
     await to_thread(tree.operator.advance, ZONE, FINISH)
     assert key_hash_of(tree.credentials(ZONE).authorities[0]) == key_in(signed)

@@ -50,7 +50,7 @@ class RootDomain:
             root, like = a_root(), trust.certificates[0]
             new = NewRoot(
                 succession=sign_succession(signer, root.certificate),
-                authority=to_der(root.issue_successor(like.public_key(), like, NOW)),
+                ca_certificate=to_der(root.issue_successor(like.public_key(), like, NOW)),
             )
             fact = phases.started_for_root(trust, "id", 2, stolen_ms, present, new)
             self.roots.append(root)

@@ -232,7 +232,7 @@ async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) 
 
 async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
-    since = StartRotationRequest().stolen_time
+    since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
     await clock.advance(seconds=1)
     since.GetCurrentTime()
@@ -243,7 +243,7 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
     token.spec.kind = enrollment_pb2.ENROLLMENT_KIND_NODE
     made = await to_thread(thief.call, token)
 
-    await to_thread(operator.start, ZONE, stolen_time=since)
+    await to_thread(operator.start, ZONE, compromise_time=since)
     for domain in (ZONE, REGION):
         await until_refused(thief, domain)
     back = AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK)
@@ -274,7 +274,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     tree: Tree, clock: Clock
 ) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
-    since = StartRotationRequest().stolen_time
+    since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
     await clock.advance(seconds=1)
     since.GetCurrentTime()
@@ -284,7 +284,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     await to_thread(operator.advance, ZONE, SWITCH)
     await to_thread(operator.advance, ZONE, FINISH, force=True)
 
-    await to_thread(operator.start, ZONE, stolen_time=since)
+    await to_thread(operator.start, ZONE, compromise_time=since)
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL})
     with pytest.raises(JoinRefused, match="pinned after the authority was stolen"):
@@ -293,7 +293,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
 
 
 async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
-    operator, since = tree.operator, StartRotationRequest().stolen_time
+    operator, since = tree.operator, StartRotationRequest().compromise_time
     own, agent_key = await tree.add_node(ZONE, "n1")
     thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()
     forged = operator.root.issue(key.public_key(), Kind.USER, "operator", datetime.now(UTC))
@@ -301,10 +301,10 @@ async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock:
     await clock.advance(seconds=1)
     since.GetCurrentTime()
     await clock.advance(seconds=1)
-    start = StartRotationRequest(domain=ROOT, stolen_time=since)
+    start = StartRotationRequest(domain=ROOT, compromise_time=since)
     assert (await refusal(operator.call, start)).reason == "ROTATION_LOCKS_CALLER_OUT"
 
-    await to_thread(operator.start_root, stolen_time=since)
+    await to_thread(operator.start_root, compromise_time=since)
     await until_refused(thief, ZONE)
     add_roots(operator.directory, [operator.root.certificate])
     await to_thread(operator.advance, ROOT, SWITCH)

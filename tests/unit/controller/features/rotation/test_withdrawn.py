@@ -63,7 +63,7 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
     tls = ClientTls.of(thief, thief.controller_name(levels_up=1))
     authenticator = tree.hosts[REGION].authenticator
     assert authenticator is not None
-    since = StartRotationRequest().stolen_time
+    since = StartRotationRequest().compromise_time
     since.GetCurrentTime()
 
     async with open_channel(tree.federation.address(REGION), (), tls) as channel:
@@ -73,7 +73,7 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
             lambda: fingerprint(leaf) in [c.fingerprint for c in authenticator.active_clients()],
             "the thief's session",
         )
-        await to_thread(tree.operator.start, ZONE, stolen_time=since)
+        await to_thread(tree.operator.start, ZONE, compromise_time=since)
         copied = proofs_of([signer], fingerprint(real.leaf))
         by_own_key = proofs_of([Ed25519Signer.generate()], fingerprint(leaf))
         for call in (

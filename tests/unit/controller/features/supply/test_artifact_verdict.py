@@ -121,7 +121,7 @@ def test_changed_payload_and_changed_type_break_the_signature(builder: CryptoSig
 def test_statement_about_another_payload_contradicts(builder: CryptoSigner) -> None:
     good, other = enveloped(builder, provenance()), enveloped(builder, provenance("0" * 64))
     found = verify_artifact(spec(good, other), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
-    assert (found.state, reasons(found)) == (FAILED, ["HOLDS", "SUBJECT_MISMATCH"])
+    assert (found.state, reasons(found)) == (FAILED, ["VALID", "SUBJECT_MISMATCH"])
 
 
 def test_signer_is_believed_only_about_what_it_is_named_for(builder: CryptoSigner) -> None:
@@ -155,7 +155,7 @@ def test_demands_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
     found = verify_artifact(spec(enveloped(builder, provenance())), strict, None, NOW_MS)
 
     assert found.state == UNVERIFIABLE
-    assert reasons(found) == ["HOLDS", "REQUIREMENT_MISSING", "LEVEL_TOO_LOW"]
+    assert reasons(found) == ["VALID", "REQUIREMENT_MISSING", "LEVEL_TOO_LOW"]
     assert "SBOM" in found.findings[1].message
 
 
@@ -192,7 +192,7 @@ def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> No
     )
     assert (held.state, reasons(held)) == (
         FAILED,
-        ["HOLDS", "SBOM_MISMATCH", "REQUIREMENT_MISSING"],
+        ["VALID", "SBOM_MISMATCH", "REQUIREMENT_MISSING"],
     )
     changed = verify_artifact(
         spec(sbom=BOM_REFERENCE), believed, {BOM_REFERENCE.digest: BOM + b" "}, NOW_MS
@@ -355,7 +355,7 @@ def test_damaged_certificate_costs_its_own_evidence_only(builder: CryptoSigner) 
 
     found = verify_artifact(artifact, trust(trusted(builder, PROVENANCE), entry), None, NOW_MS)
 
-    assert (found.state, reasons(found)) == (VERIFIED, ["HOLDS", "CHAIN_BROKEN"])
+    assert (found.state, reasons(found)) == (VERIFIED, ["VALID", "CHAIN_BROKEN"])
     assert [each.subject for each in chain_of(signature.certificates)] == ["CN=line-1"]
 
 

@@ -88,14 +88,14 @@ def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
     beside = verify_artifact(spec(enveloped(builder, provenance()), vague), believed, None, NOW_MS)
 
     assert (alone.state, reasons(alone)[0]) == (UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")
-    assert (beside.state, reasons(beside)) == (VERIFIED, ["HOLDS", "SUBJECT_NOT_COMPARABLE"])
+    assert (beside.state, reasons(beside)) == (VERIFIED, ["VALID", "SUBJECT_NOT_COMPARABLE"])
 
 
 def test_statement_about_another_sha256_still_contradicts(builder: CryptoSigner) -> None:
     other = enveloped(builder, about({"sha256": OTHER, **SHA512}))
     artifact = spec(enveloped(builder, provenance()), other)
     found = verify_artifact(artifact, believing(trusted(builder, PROVENANCE)), None, NOW_MS)
-    assert (found.state, reasons(found)) == (FAILED, ["HOLDS", "SUBJECT_MISMATCH"])
+    assert (found.state, reasons(found)) == (FAILED, ["VALID", "SUBJECT_MISMATCH"])
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_reference_contradicts_an_sbom_only_where_it_names_another(
 def test_sigstore_bundle_is_read_by_its_envelope(builder: CryptoSigner) -> None:
     believed = believing(trusted(builder, PROVENANCE))
     found = verify_artifact(spec(bundled(enveloped(builder, provenance()))), believed, None, NOW_MS)
-    assert (found.state, reasons(found)) == (VERIFIED, ["HOLDS"])
+    assert (found.state, reasons(found)) == (VERIFIED, ["VALID"])
     stranger = bundled(enveloped(CryptoSigner.generate_ecdsa(), provenance()))
     assert verify_artifact(spec(stranger), believed, None, NOW_MS).state == UNVERIFIABLE
 
@@ -149,7 +149,7 @@ def test_sigstore_bundle_brings_its_certificates(builder: CryptoSigner, form: st
 
 @pytest.mark.parametrize(
     ("weights", "state", "reason"),
-    [(DIGEST, VERIFIED, "HOLDS"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")],
+    [(DIGEST, VERIFIED, "VALID"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")],
 )
 def test_model_signature_is_about_each_of_the_models_files(
     builder: CryptoSigner, weights: str, state: int, reason: str
@@ -197,11 +197,11 @@ def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
     plain, curve = ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP384R1())
     payload = provenance()
     message = signed_message(payload)
-    makers: list[tuple[Any, Callable[[bytes], bytes]]] = [
+    manufacturers: list[tuple[Any, Callable[[bytes], bytes]]] = [
         (plain, lambda data: prehashed(plain, data)),
         (curve, lambda data: curve.sign(data, ec.ECDSA(hashes.SHA256()))),
     ]
-    for key, sign in makers:
+    for key, sign in manufacturers:
         entry = artifact_pb2.TrustedSigner(
             name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE]
         )
@@ -214,7 +214,7 @@ def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
 def test_payload_may_be_signed_by_either_padding_of_rsa() -> None:
     key = rsa.generate_private_key(65537, 2048)
     entry = artifact_pb2.TrustedSigner(
-        name="maker", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE]
+        name="manufacturer", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE]
     )
     pss = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.MAX_LENGTH)
     for scheme in (padding.PKCS1v15(), pss):

@@ -50,14 +50,14 @@ async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> b
 async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
     code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:PIECE_BYTES])))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
-    held_bytes = (await look(root)).held_bytes
-    assert held_bytes == PIECE_BYTES
+    stored_bytes = (await look(root)).stored_bytes
+    assert stored_bytes == PIECE_BYTES
 
     code, info, text = await refusal(root.stub.UploadPayload(pieces()))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
-    assert f"{held_bytes} bytes" in text
+    assert f"{stored_bytes} bytes" in text
 
-    reply = await root.stub.UploadPayload(pieces(offset=held_bytes))
+    reply = await root.stub.UploadPayload(pieces(offset=stored_bytes))
     assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
     assert reply.payload.uploaded
     assert await download(root) == CONTENT
@@ -66,15 +66,15 @@ async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
 
 async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Controller) -> None:
     code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[::-1])))
-    assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_DAMAGED")
+    assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
     state = await look(root)
-    assert state.held_bytes == 0
+    assert state.stored_bytes == 0
     assert "has another digest" in state.reason
 
 
 async def test_what_nobody_uploaded_is_not_found(root: Controller) -> None:
     code, info, text = await refusal(download(root))
-    assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_ABSENT")
+    assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
     assert "was not uploaded here" in text
     request = payload_pb2.DeletePayloadRequest(digest=DIGEST)
     code, _, _ = await refusal(root.stub.DeletePayload(request))

@@ -191,7 +191,9 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
     await create(top, "global/app", release(B))
     assert (sent(top, "za").payload_digest, sent(top, "zb").payload_digest) == ("", B)
     assert (
-        "domains/za/artifacts/app" in await held_back(top, "za") == sent(top, "za").release.refusal
+        "domains/za/artifacts/app"
+        in await held_back(top, "za")
+        == sent(top, "za").release.rejection
     )
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [each.domain for each in listed if each.held_back] == ["za"]
@@ -253,7 +255,7 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
         await root.receive_from(zone)
-        assert all(B in sent(each, "za").release.refusal for each in (root, zone))
+        assert all(B in sent(each, "za").release.rejection for each in (root, zone))
 
         if other_id == "app":
             conflicts = zone.state.conflicts

@@ -22,11 +22,14 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
 
 
 def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
-    """Returns a site with drift correction, in which sip 2.0 has `noWayBack`."""
+    """Returns a site with drift correction, in which sip 2.0 has `irreversibleReason`."""
     site = running(components)
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     artifact = artifact_pb2.ArtifactSpec(
-        component="sip", version="2.0", digest=f"sha256:{'0' * 64}", no_way_back="new schema"
+        component="sip",
+        version="2.0",
+        digest=f"sha256:{'0' * 64}",
+        irreversible_reason="new schema",
     )
     site.write(EXISTENCE, facts_pb2.Existence(exists=True), "artifacts/sip")
     site.write(ARTIFACT, artifact, "artifacts/sip")
@@ -55,7 +58,7 @@ def test_without_drift_correction_a_retry_delivers_what_the_guard_has_released()
     site.edit(V1)
     assert site.step() is Started.PINNED
     artifact = ARTIFACT.require(site.root.state, "a", "artifacts/sip")
-    artifact.ClearField("no_way_back")
+    artifact.ClearField("irreversible_reason")
     site.write(ARTIFACT, artifact, "artifacts/sip")
     assert not site.delivered(), "the downgrade has had no canary"
     site.control("RETRY")

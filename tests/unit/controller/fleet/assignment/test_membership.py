@@ -96,10 +96,10 @@ def test_the_destination_waits_for_the_assignment_and_the_sources_revisions() ->
     record = site.node.record
     assert record.required_revisions == {name_of("base"): revision}
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment())
-    assert "has moved" in site.node.obstacle
+    assert "has moved" in site.node.blocker
     record.required_revisions[name_of("base")] = "9-00000000"
     site.write(NODE_ASSIGNMENT, record)
-    assert "has not received revision 9-00000000" in site.node.obstacle
+    assert "has not received revision 9-00000000" in site.node.blocker
     assert not site.delivered()
 
 

@@ -176,7 +176,7 @@ def test_an_unverified_version_blocks_the_step() -> None:
     site.edit(V2)
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     site.write(SUPPLY_POLICY, enforced, "domains/a")
-    assert "sip 2.0 has none" in site.standing().obstacle
+    assert "sip 2.0 has none" in site.standing().blocker
     assert site.step() is Started.NOTHING
 
 
@@ -184,7 +184,7 @@ def test_a_step_does_not_uncover_another_policys_purge() -> None:
     site = running({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
     site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
     site.edit(None)
-    assert "delete the data of sip" in site.standing().obstacle
+    assert "delete the data of sip" in site.standing().blocker
     assert site.step() is Started.NOTHING
 
 
@@ -194,7 +194,7 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
     site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
     assert (site.step(), site.delivered()) == (Started.NOTHING, {})
-    assert "until it has revision number 2" in site.node.obstacle
+    assert "until it has revision number 2" in site.node.blocker
     site.edit(V3)
     assert not site.delivered()
     assert (site.step(), site.delivered()) == (Started.TOOK_SLOT, V3)

@@ -123,7 +123,7 @@ def test_a_failure_is_recorded_once_and_again_when_something_else_is_wrong() -> 
 
 def test_a_demanded_statement_is_recorded_whatever_it_says() -> None:
     answered = record(verified(), came(1), NOW_MS + 5, demand_ms=NOW_MS + 4)
-    assert answered.demand_time.ToMilliseconds() == NOW_MS + 4
+    assert answered.trigger_time.ToMilliseconds() == NOW_MS + 4
     assert answered.renewal
 
 

@@ -19,7 +19,7 @@ from tests.unit.controller.fleet.attestation.attestations import (
 
 MISSING = attestation_pb2.FINDING_REASON_MISSING
 NOT_ALLOWED = attestation_pb2.FINDING_REASON_NOT_ALLOWED
-NOT_AS_PINNED = attestation_pb2.FINDING_REASON_NOT_AS_PINNED
+BASELINE_MISMATCH = attestation_pb2.FINDING_REASON_BASELINE_MISMATCH
 
 #: (measured, allowed by a rule, pinned by the policy, in the baseline) -> what is wrong with the register.
 MEASURED = (None, 1, 2)
@@ -36,7 +36,7 @@ def wrong_by_definition(
     if allowed is not None and measured not in allowed:
         return NOT_ALLOWED
     if pinned and baseline is not None and measured != baseline:
-        return NOT_AS_PINNED
+        return BASELINE_MISMATCH
     return None
 
 

@@ -33,7 +33,7 @@ def ms(text: str) -> int:
 def window(text: str, *freezes: tuple[str, str]) -> Level:
     held = [
         domain_pb2.ChangeFreeze(
-            begin_time=timestamp(ms(begin)), end_time=timestamp(ms(end)), reason="r"
+            start_time=timestamp(ms(begin)), end_time=timestamp(ms(end)), reason="r"
         )
         for begin, end in freezes
     ]

@@ -114,7 +114,7 @@ def test_each_wrong_token_is_told_apart_as_far_as_it_helps_nobody(zone: Zone) ->
     assert zone.refusal(token, node="n2") == "ENROLLMENT_NODE_MISMATCH"
     assert zone.refusal(token._replace(secret_hash=bytes(32))) == "JOIN_TOKEN_UNKNOWN"
     assert zone.refusal(token._replace(id="t2")) == "JOIN_TOKEN_UNKNOWN"
-    assert zone.refusal(token._replace(domain="region-a")) == "JOIN_TOKEN_FOREIGN"
+    assert zone.refusal(token._replace(domain="region-a")) == "JOIN_TOKEN_WRONG_DOMAIN"
     zone.now_ms += HOUR_MS - 1
     assert zone.comes(token).stage is Stage.ISSUED
     late = zone.token("t2")
@@ -188,7 +188,7 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
     if approved:
         zone.decide(Step.APPROVE)
     zone.now_ms += ENROLLMENT_TTL_MS
-    assert zone.refusal(token) == "ENROLLMENT_LAPSED"
+    assert zone.refusal(token) == "ENROLLMENT_EXPIRED"
     assert zone.waiting.pending(ROOT, zone.now_ms) == 0
     with pytest.raises(WrongState):
         zone.decide(Step.APPROVE)
@@ -198,7 +198,7 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
 
 def test_the_queue_has_an_end(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
-    assert zone.refusal(token, pending=MAX_PENDING) == "ENROLLMENTS_FULL"
+    assert zone.refusal(token, pending=MAX_PENDING) == "TOO_MANY_ENROLLMENTS"
     assert zone.comes(token, pending=MAX_PENDING - 1).stage is Stage.PENDING
 
 
@@ -212,7 +212,7 @@ def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
 
 
 def test_only_a_decision_or_time_leads_out_of_waiting() -> None:
-    ends = {Stage.REJECTED, Stage.LAPSED}
+    ends = {Stage.REJECTED, Stage.EXPIRED}
     assert not {stage for stage, _ in TRANSITIONS} & ends
     assert {to.to for (stage, _), to in TRANSITIONS.items() if stage is Stage.ISSUED} == {
         Stage.ISSUED

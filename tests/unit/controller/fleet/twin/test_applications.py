@@ -37,7 +37,7 @@ def test_drift_and_rollouts_agree(
     drift = drift_pb2.ComponentDrift(desired=declared)
     component = next(iter(actual.components), node_pb2.ComponentState(name="web"))
     is_known = compare_updater(actual, component, drift)
-    found = f"drift {drift.obstacle}" if drift.severity else "done"
+    found = f"drift {drift.blocker}" if drift.severity else "done"
     assert (found if is_known else "unknown").startswith(verdict)
     wanted = assignment_pb2.StepComponent(name="web", updater=declared)
     assert Report(actual).has([wanted]) == (verdict == "done")

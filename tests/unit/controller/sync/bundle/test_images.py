@@ -139,7 +139,7 @@ async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_
 
 
 async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path: Path) -> None:
-    async def parent(digest: str, held_bytes: int) -> Pieces:
+    async def parent(digest: str, stored_bytes: int) -> Pieces:
         yield Piece(0, b"layer", 5)
         for _ in range(50):  # A reader of the payload gets ahead.
             await stored.stat(digest)

@@ -151,7 +151,7 @@ async def test_an_exporter_that_has_not_heard_of_all_is_believed(gap: Gap) -> No
     await gap.start_zone(gap.roots[2], gap.chain)
     for shorter in ((), gap.chain[:1]):
         path = await gap.carried(shorter)
-        assert await gap.imported(path, check_only=True) == controller_pb2.IMPORT_OUTCOME_GOOD
+        assert await gap.imported(path, check_only=True) == controller_pb2.IMPORT_OUTCOME_VALID
     assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
     assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
 

@@ -6,7 +6,7 @@ from souverix.v1 import attention_pb2
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
-KINDS = (attention_pb2.ATTENTION_KIND_FEED_OLD, attention_pb2.ATTENTION_KIND_FEED_UPDATE_FAILED)
+KINDS = (attention_pb2.ATTENTION_KIND_FEED_STALE, attention_pb2.ATTENTION_KIND_FEED_UPDATE_FAILED)
 
 
 async def items_say(place: Controller, *texts: str) -> None:

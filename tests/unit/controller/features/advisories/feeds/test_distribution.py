@@ -96,7 +96,7 @@ async def test_a_link_carries_what_is_needed_below_and_then_what_has_changed(
         zone.config = replace(zone.config, uplink=LinkLimits(max_kib_per_s=100_000))
         await tree.start()
         # The region cannot see what the zone needs.
-        await describe(zone, DomainSpec(kept_data=["DATA_KIND_BLOBS"]))
+        await describe(zone, DomainSpec(restricted_data=["DATA_KIND_BLOBS"]))
         await run(zone, "pypi")
         assert not zone.host.get(LiveFeeds).store.path.exists()
         await import_at(top.stub, archive(1, 3, GO, size_bytes=50_000))

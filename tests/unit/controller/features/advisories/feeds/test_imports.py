@@ -35,8 +35,8 @@ async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Pa
     good = await create(archive(1, 3, b"{"))
     assert "3 new or changed" in good.out
     assert "3.json is left out: it is not JSON" in good.err
-    assert "--whole" in (await create(archive(2, 1))).err
-    assert "--whole" not in (await create(archive(2, 1), "--whole")).err
+    assert "--complete" in (await create(archive(2, 1))).err
+    assert "--complete" not in (await create(archive(2, 1), "--complete")).err
     assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)
 
 

@@ -150,9 +150,9 @@ async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller)
     ]
     for way in ways:
         _, info, message = await refusal(way())
-        assert (info.reason, message) == ("ABOVE_SEVERITY_LIMIT", REFUSED)
-    assert (await refusal(release(root, "2")))[1].reason == "ABOVE_SEVERITY_LIMIT"
-    assert REFUSED in (await plan(root, "1")).obstacles
+        assert (info.reason, message) == ("SEVERITY_LIMIT_EXCEEDED", REFUSED)
+    assert (await refusal(release(root, "2")))[1].reason == "SEVERITY_LIMIT_EXCEEDED"
+    assert REFUSED in (await plan(root, "1")).blockers
     await release(root, "3")
     batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
     assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == [
@@ -174,7 +174,7 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await limit(root, "MEDIUM")
     await publish(root, flaw(1001, "introduced=0"))
     assert trust_of(root.state, "global").digest == trusted
-    assert "severity limit" not in str((await plan(root, "2")).obstacles)
+    assert "severity limit" not in str((await plan(root, "2")).blockers)
     tolerant = staged("2")
     tolerant.strategy.max_failures = 3
     await root.stub.UpdatePolicy(
@@ -283,7 +283,7 @@ async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Contro
     for sbom in (None, clean):
         _, _, message = await refusal(edit(1, sbom=sbom))
         assert message == f"{REFUSED}; so its SBOM cannot be removed or replaced"
-    await edit(1, no_way_back="it converts the data")
+    await edit(1, irreversible_reason="it converts the data")
     await edit(2, sbom=None)
     await edit(2, sbom=flawed)
     await exempt(root, 1001)
@@ -330,7 +330,7 @@ async def test_a_zone_learns_of_a_release_above_by_its_plans_and_nodes(root: Con
         (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes
         own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
         has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
-        return [each.id for each in (*has, *change.brings.worst)] == [
+        return [each.id for each in (*has, *change.introduced.worst)] == [
             "CVE-2026-1001",
             "CVE-2026-1002",
         ]

@@ -106,7 +106,7 @@ async def test_a_data_policy_keeps_the_sboms_of_releases(tmp_path: Path, kind: A
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await describe(zone, domain_pb2.DomainSpec(kept_data=[kind]))
+        await describe(zone, domain_pb2.DomainSpec(restricted_data=[kind]))
         await declare(zone, "zone", "1", sbom=(sbom := await upload(zone, VULNERABLE)))
         await run_on(zone, "a", "1")
         await answer(zone, a="AFFECTED")

@@ -1,4 +1,4 @@
-"""Enforces the data policies of domains (`DomainSpec.kept_data`) on callers."""
+"""Enforces the data policies of domains (`DomainSpec.restricted_data`) on callers."""
 
 from __future__ import annotations
 
@@ -36,5 +36,5 @@ def redact_restricted_data(state: State, node: node_pb2.Node, caller: Caller) ->
         if restricted_by:
             for field in ("inventory", "observations", "supply_chain"):
                 node.ClearField(field)
-            node.kept_data.add(kind=OBSERVATIONS, domain=restricted_by)
+            node.restricted_data.add(kind=OBSERVATIONS, domain=restricted_by)
             return

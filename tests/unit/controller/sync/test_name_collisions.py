@@ -30,7 +30,7 @@ from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 
-CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
+CLASH = attention_pb2.ATTENTION_KIND_NAME_COLLISION
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ _IN_WAVES = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED
 _PENDING = (*_IN_WAVES, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 
-def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
+def blockers(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
     """Yields why a domain cannot move now. `ancestor` contains both parents; `reader` is the coordinator's domain."""
     table = state.authority
     if below := [each for each in table.children_of(source) if is_known(state, each)]:
@@ -53,7 +53,7 @@ def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int
             writers = some_of(last.open_writers, MAX_NAMED)
             yield f"{writers} may still write for {source} in {last.source}: wait for that move to close, or close it"
     if keeper := restricting_domain(state, OBSERVATIONS, source, reader):
-        yield f"{keeper} keeps the observations of {source}, so they cannot be copied: lift its kept_data first"
+        yield f"{keeper} keeps the observations of {source}, so they cannot be copied: lift its restricted_data first"
     if commands := list(_open_commands(state, source, now_ms)):
         yield f"commands are not copied, and {some_of(commands, MAX_NAMED)} have not ended: wait, or cancel them"
     if rollouts := sorted({*_open_rollouts(state, source, ancestor), *_updating(state, source)}):
@@ -61,7 +61,7 @@ def obstacles(state: State, source: str, ancestor: str, reader: str, now_ms: int
 
 
 def arrivals(state: State, domain: str) -> Iterator[str]:
-    """Yields an obstacle for each site that a domain has accepted as a child, and that is still on its way.
+    """Yields a blocker for each site that a domain has accepted as a child, and that is still on its way.
 
     Only the domain's own controller asks. It knows the moves of all coordinators, of which one may not believe the
     other.
@@ -74,7 +74,7 @@ def arrivals(state: State, domain: str) -> Iterator[str]:
 
 
 def rotations(state: State, domain: str) -> Iterator[str]:
-    """Yields an obstacle for each authority that is being replaced, at or above a domain."""
+    """Yields a blocker for each authority that is being replaced, at or above a domain."""
     for trust in trust_along(state, domain):
         if trust.is_rotating:
             yield f"the authority of {trust.fact.domain} is being replaced: finish that rotation"
@@ -101,7 +101,7 @@ def unable_to_follow(facts: Facts, domain: str, subjects: list[str]) -> Iterator
 
 
 def left_behind(nodes: list[str]) -> str:
-    """Returns the obstacle for the result of `unable_to_follow`."""
+    """Returns the blocker for the result of `unable_to_follow`."""
     return (
         f"the agents of {some_of(nodes, MAX_NAMED)} would not follow: update them, and give them an enrollment address "
         "and a directory for their certificate; or delete these nodes"

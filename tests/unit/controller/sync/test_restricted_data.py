@@ -12,7 +12,7 @@ from controller.errors.exceptions import DataKept
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.fleet.rollout.runs import Run
-from controller.rpc.kept_data import check_reader
+from controller.rpc.restricted_data import check_reader
 from controller.sync import blobs
 from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_to_message
@@ -40,7 +40,7 @@ from tools.lab.waiting import DEADLINE_S, until
 
 async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
     """Declares what the zone keeps, and waits until the domain above knows it."""
-    await describe(pair["zone"], domain_pb2.DomainSpec(parent="global", kept_data=[kind]))
+    await describe(pair["zone"], domain_pb2.DomainSpec(parent="global", restricted_data=[kind]))
     state = pair["global"].replica.state
     await until(
         lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above"
@@ -71,7 +71,7 @@ async def test_a_parent_that_asks_in_spite_of_the_policy_is_refused_and_that_is_
     stream = await observe(zone, "n1", b"secret")
     await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
     assert await store_of(top).missing([sha256_digest(b"secret")])
-    await until(lambda: refusals(zone) == ["DATA_KEPT"], "the audit entry")
+    await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
 
 
 async def test_a_parent_cannot_ask_for_single_runs_of_kept_observations(pair: Tree) -> None:
@@ -80,7 +80,7 @@ async def test_a_parent_cannot_ask_for_single_runs_of_kept_observations(pair: Tr
     stream = await observe(zone, "n1", b"secret")
     question = sync_pb2.ShowRun(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
     top.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
-    await until(lambda: refusals(zone) == ["DATA_KEPT"], "the audit entry")
+    await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
     assert top.replica.state.received(stream) == 0
 
 
@@ -96,7 +96,9 @@ async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair:
         reply = await place.stub.UpdateNode(change, timeout=DEADLINE_S, metadata=PRINCIPAL)
         assert reply.node.spec == spec
         assert reply.node.HasField("inventory") == is_shown
-        assert [kept.domain for kept in reply.node.kept_data] == ([] if is_shown else ["zone"])
+        assert [kept.domain for kept in reply.node.restricted_data] == (
+            [] if is_shown else ["zone"]
+        )
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.replica.reconciler import Outcome, Reconciler
-from federation.events.aspects import EXISTENCE, NAME_CLASH, PLACEMENT
+from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
 from federation.state.names import COLLECTION
 from federation.state.state import Applied
 from federation.sync.name_claims import give_up, withdrawals_due
@@ -19,7 +19,7 @@ from federation.writes.node_chains import clashes_due, record_clashes
 DOMAINS = "domains"
 
 
-class NameClashes(Reconciler[str]):
+class NameCollisions(Reconciler[str]):
     """The keys are nodes ("nodes/{id}"), and `DOMAINS`."""
 
     def begin(self) -> None:
@@ -33,7 +33,7 @@ class NameClashes(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(PLACEMENT, EXISTENCE, NAME_CLASH):
+        for key in applied.of(PLACEMENT, EXISTENCE, NAME_COLLISION):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             if subject.startswith(f"{DOMAINS}/"):
                 self.queue.add(DOMAINS)
