@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.set_back import latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key

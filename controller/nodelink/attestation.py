@@ -24,7 +24,7 @@ from controller.fleet.attestation.quotes import known_boot, read_answer
 from controller.fleet.attestation.record import Submission, decide, open_demand_ms
 from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.attestation.states import Evidence, Integrity
-from controller.fleet.command.targets import delivered_domains
+from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.nodelink.attestation_results import Refusals, draft_decision, draft_refusals

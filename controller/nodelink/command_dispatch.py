@@ -1,6 +1,6 @@
 """Delivers commands to nodes during one leadership. Each delivery is recorded before the command is sent.
 
-The decisions about deliveries are made by `Deliverer` in `controller/fleet/command/deliverer.py`.
+The decisions about deliveries are made by `Deliverer` in `controller/fleet/commands/deliverer.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.command.deliverer import (
+from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Deliverer,
     Effect,
@@ -23,8 +23,8 @@ from controller.fleet.command.deliverer import (
     SendCancel,
     SendCommand,
 )
-from controller.fleet.command.delivery import Delivery, Semantics, Target
-from controller.fleet.command.inputs import (
+from controller.fleet.commands.delivery import Delivery, Semantics, Target
+from controller.fleet.commands.inputs import (
     Answered,
     CancelSeen,
     CommandSeen,
@@ -33,7 +33,7 @@ from controller.fleet.command.inputs import (
     LinkOpened,
     Recorded,
 )
-from controller.fleet.command.messages import (
+from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,
     command_from_fact,
@@ -42,7 +42,7 @@ from controller.fleet.command.messages import (
     delivery_to_message,
     subject_of_command,
 )
-from controller.fleet.command.targets import delivered_domains
+from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, freezes_above
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command

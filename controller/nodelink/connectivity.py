@@ -17,7 +17,7 @@ from itertools import islice
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.command.targets import delivered_domains
+from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.connectivity.due import connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Change, Disconnect

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.fleet.facts import Facts, Home, exists, home_of, is_retired, state_of
 from controller.nodelink.agent_keys import draft_pin

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import Timing
 from controller.fleet.facts import home_of

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link

@@ -35,10 +35,10 @@ from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
 from controller.scheduling.tasks import cancel_and_wait, failure_of
 from controller.sync.bundle.needed import payloads_for_undo
-from controller.sync.kept_payloads import KeptPayloads
+from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.payload_rights import PayloadRights
+from controller.sync.content.payloads import PayloadsOfParent
 from controller.sync.links import Links
-from controller.sync.payload_rights import PayloadRights
-from controller.sync.payloads import PayloadsOfParent
 from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc

@@ -25,8 +25,8 @@ from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.facts.rules import RULES
 from controller.rpc.paging import listed
+from controller.rpc.rules.table import RULES
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Handler, Part
 from controller.rpc.watching import Watch, reply_of

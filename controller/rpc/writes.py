@@ -13,9 +13,9 @@ from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts
 from controller.replica.replica import Replica
 from controller.replica.writes import Executed, Forwarded, WriteCall, WriteContext
-from controller.rpc.facts.rules import RuleCheck
-from controller.rpc.facts.severity_checks import ReviewNeeded
 from controller.rpc.request_fields import check_enums
+from controller.rpc.rules.severity_checks import ReviewNeeded
+from controller.rpc.rules.table import RuleCheck
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_bound
 from federation.errors import AuthorityError, WrongState

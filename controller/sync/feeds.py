@@ -10,8 +10,8 @@ import time
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Protocol
 
+from controller.sync.content.stored_sboms import DeclaredSbom
 from controller.sync.driver import SessionDriver
-from controller.sync.stored_sboms import DeclaredSbom
 from souverix.internal.v1 import feeds_pb2, sync_pb2
 
 

@@ -19,15 +19,15 @@ from controller.fleet.connectivity.peer_links import (
 from controller.replica.blobs import BlobStore
 from controller.replica.children import children_of
 from controller.replica.replica import Replica
-from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
+from controller.sync.content.blobs import BlobExchange
+from controller.sync.content.sboms import SbomExchange
 from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
 from controller.sync.feeds import FeedExchange
 from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from controller.sync.parent_addresses import ParentAddresses
 from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants
-from controller.sync.sboms import SbomExchange
 from controller.sync.schedules import Schedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Wait

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from functools import cache
 
-from controller.fleet.command.delivery import TERMINAL, Target
-from controller.fleet.command.messages import subject_of_command
+from controller.fleet.commands.delivery import TERMINAL, Target
+from controller.fleet.commands.messages import subject_of_command
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.state.state import Applied, State
 from souverix.agent.v1 import nodelink_pb2

@@ -11,8 +11,8 @@ import pytest
 from controller.features.rollouts.counts import NODE_STATES, total
 from controller.features.rollouts.rollout import record_of
 from controller.fleet.revisions.history import PolicyHistory, history_of
-from controller.fleet.rollout.jobs import MAX_TTL_MS
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.jobs import MAX_TTL_MS
+from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.progress import Progress

@@ -11,7 +11,7 @@ from controller.features.rollouts import states as rollouts
 from controller.features.rotation import phases as rotation
 from controller.fleet.assignment import states as steps
 from controller.fleet.attestation import states
-from controller.fleet.command import delivery
+from controller.fleet.commands import delivery
 from controller.fleet.connectivity import peer_links, spectrum
 from controller.fleet.enrollment import stages as enrollment
 from controller.fleet.lifecycle import stages
@@ -113,7 +113,7 @@ def machines() -> list[Machine]:
         ),
         Machine(
             "Delivery of a command",
-            "controller/fleet/command/delivery.py",
+            "controller/fleet/commands/delivery.py",
             "One command at one node, as the node's controller records it.",
             delivery.DeliveryState.PENDING,
             delivery.TRANSITIONS,

@@ -1,4 +1,4 @@
-"""Issues, cancels, lists and watches commands. `controller/fleet/command` selects the targets."""
+"""Issues, cancels, lists and watches commands. `controller/fleet/commands` selects the targets."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
 from controller.features.commands.waits import Forecaster
 from controller.features.nodes.reads import snapshot_of
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.issuing import command_id_of, facts_of
-from controller.fleet.command.messages import (
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.issuing import command_id_of, facts_of
+from controller.fleet.commands.messages import (
     FINISHED,
     command_facts,
     command_from_fact,
@@ -28,7 +28,7 @@ from controller.fleet.command.messages import (
     targets_of,
     view_of,
 )
-from controller.fleet.command.targets import resolve
+from controller.fleet.commands.targets import resolve
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
@@ -36,8 +36,8 @@ from controller.replica.node_rules import check_etag, freshness_of
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, check_repeat
 from controller.rpc.audited_calls import ReadAudit
-from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.paging import listed
+from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import Scope, domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of

@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.command.messages import CommandForNodes
-from controller.fleet.command.targets import check_count
+from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.commands.targets import check_count
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import (
     Level,

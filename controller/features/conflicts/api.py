@@ -19,9 +19,9 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.facts.rules import RULES, ruled_aspects
 from controller.rpc.paging import listed
 from controller.rpc.past import conflicts_at, past_time_ms
+from controller.rpc.rules.table import RULES, ruled_aspects
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import Part
 from controller.rpc.template_checks import check_templates

@@ -29,8 +29,8 @@ from controller.fleet.twin.fields import (
 )
 from controller.readmodel.lineage import EventRef, joined
 from controller.replica.replica import Replica
-from controller.rpc.facts.rules import RULES
 from controller.rpc.past import OutOfReach, PastReader
+from controller.rpc.rules.table import RULES
 from federation.errors import InvalidWrite
 from federation.events.aspects import (
     CONFLICT,

@@ -28,9 +28,9 @@ from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
-from controller.rpc.facts.checks import homes_of_ends
 from controller.rpc.past import everything_at, freshness_at, past_time_ms
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.rules.checks import homes_of_ends
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import Selection, select_nodes
 from controller.sync.peer_view import PeerView

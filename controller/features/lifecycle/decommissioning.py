@@ -12,9 +12,9 @@ from typing import NamedTuple
 import numpy as np
 from google.protobuf.message import Message
 
-from controller.fleet.command.decommission_steps import BY_NODE, command_for, evidence_in
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_to, subject_of_command
+from controller.fleet.commands.decommission_steps import BY_NODE, command_for, evidence_in
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import delivery_to, subject_of_command
 from controller.fleet.facts import Facts, conflicted, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms, next_step
 from controller.fleet.lifecycle.stages import Trigger

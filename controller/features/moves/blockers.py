@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from itertools import islice
 
 from controller.fleet.assignment.record import assignment_of, in_progress
-from controller.fleet.command.delivery import TERMINAL, DeliveryState, Target
-from controller.fleet.command.messages import delivery_key, state_at
+from controller.fleet.commands.delivery import TERMINAL, DeliveryState, Target
+from controller.fleet.commands.messages import delivery_key, state_at
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.lifecycle.stages import Stage, stage_of
-from controller.fleet.rollout.runs import runs_in
+from controller.fleet.rollouts.runs import runs_in
 from controller.fleet.trust import trust_along
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (

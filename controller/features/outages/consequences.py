@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from controller.features.conflicts.api import conflict_message
 from controller.fleet.audit.names import name_of
-from controller.fleet.command.delivery import DeliveryState, Target
-from controller.fleet.command.messages import delivery_key, state_at
+from controller.fleet.commands.delivery import DeliveryState, Target
+from controller.fleet.commands.messages import delivery_key, state_at
 from controller.rpc.paging import PageBudget
 from federation.events.aspects import COMMAND, CONFLICT
 from federation.events.identifiers import Key, Origin, StreamId

@@ -31,8 +31,8 @@ from controller.sync.bundle.needed import declared_with, needed_in
 from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, images_of, payloads_in
 from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of, resolve_peer_id
 from controller.sync.bundle.sboms import SbomChoice, choose_sboms
+from controller.sync.content.payload_rights import PayloadRights
 from controller.sync.links import Links
-from controller.sync.payload_rights import PayloadRights
 from controller.sync.pending_grants import admit_command
 from federation.errors import InvalidWrite, KeyNotInForce
 from federation.events.identifiers import StreamId

@@ -11,8 +11,8 @@ from controller.fleet.facts import Facts
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
-from controller.fleet.rollout.controls import undo_target
-from controller.fleet.rollout.gates import why_changed, why_unapproved
+from controller.fleet.rollouts.controls import undo_target
+from controller.fleet.rollouts.gates import why_changed, why_unapproved
 from federation.state.state import State
 from souverix.v1 import policy_pb2
 

@@ -15,8 +15,8 @@ from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import Part
+from controller.sync.content.kept_payloads import KeptPayloads
 from controller.sync.feeds import FeedExchange
-from controller.sync.kept_payloads import KeptPayloads
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import PIECE_BYTES, on_disk

@@ -24,8 +24,8 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
+from controller.sync.content.kept_payloads import KeptPayloads, deletions_first
 from controller.sync.feeds import FeedExchange
-from controller.sync.kept_payloads import KeptPayloads, deletions_first
 from souverix.dial.dialer import Connection, Dialer
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.download import OPTIONS

@@ -14,7 +14,7 @@ from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import rollout_of, source_of
 from controller.features.rollouts.status import rollout_message, run_named, status_of
 from controller.fleet.facts import exists
-from controller.fleet.rollout.runs import RUN_COLLECTIONS, Run, run_of, runs_in
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run, run_of, runs_in
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of

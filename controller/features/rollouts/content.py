@@ -22,7 +22,7 @@ from controller.features.rollouts.rollout import Rollout, record_of, rollout_of
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.rollout.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import Run, run_of, runs_in
 from controller.fleet.supply.platforms import payloads_of
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.nodelink.link_manager import LinkManager

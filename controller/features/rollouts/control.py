@@ -11,14 +11,14 @@ from controller.fleet.facts import Facts
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, history_of
-from controller.fleet.rollout.controls import control, stopped_by_user
-from controller.fleet.rollout.jobs import Job, job_of
+from controller.fleet.rollouts.controls import control, stopped_by_user
+from controller.fleet.rollouts.jobs import Job, job_of
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
 from controller.replica.writes import WriteContext
-from controller.rpc.facts.autonomy_checks import permissions_to_roll_out, permissions_to_run
-from controller.rpc.facts.freeze_checks import authorize_emergency
+from controller.rpc.rules.autonomy_checks import permissions_to_roll_out, permissions_to_run
+from controller.rpc.rules.freeze_checks import authorize_emergency
 from controller.rpc.services import Part
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState

@@ -39,7 +39,7 @@ from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, assignment_of, step_of
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
-from controller.fleet.rollout.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import Run, run_of, runs_in
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot

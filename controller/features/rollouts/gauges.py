@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.rollouts.counts import NODE_STATES, total
 from controller.features.rollouts.rollout import record_of
 from controller.fleet.facts import exists
-from controller.fleet.rollout.runs import runs_in
+from controller.fleet.rollouts.runs import runs_in
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.state.state import State

@@ -9,19 +9,19 @@ from controller.features.nodes.reads import snapshot_of
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.status import rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
-from controller.fleet.command.issuing import check_action
+from controller.fleet.commands.issuing import check_action
 from controller.fleet.facts import Facts, set_time
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revisions.approvals import approval_domains
-from controller.fleet.rollout.jobs import DAY_MS, MAX_TTL_MS, job_of
+from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, job_of
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
 from controller.readmodel.filter import rollout_filter
 from controller.replica.node_rules import freshness_of
-from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from federation.errors import InvalidField
 from federation.events.aspects import JOB
 from souverix.v1 import job_pb2

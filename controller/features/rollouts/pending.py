@@ -11,7 +11,7 @@ from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import record_of, rollout_of
 from controller.features.rollouts.status import run_named
 from controller.features.rollouts.waves import Rows, is_reachable
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite

@@ -10,7 +10,7 @@ import numpy as np
 from controller.features.rollouts.verdict import name_of, why_not_next
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
 from controller.fleet.desired.change_rules import freezes_above, levels_above
-from controller.fleet.rollout.strategy import budget_of, limits_of
+from controller.fleet.rollouts.strategy import budget_of, limits_of
 from controller.readmodel.filter import reads_inventory, rollout_filter
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of

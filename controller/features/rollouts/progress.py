@@ -20,7 +20,7 @@ from controller.features.rollouts.counts import (
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.states import HELD, Situation, state_in
 from controller.features.rollouts.verdict import name_of, others_in, why_not_next
-from controller.fleet.rollout.strategy import budget_of
+from controller.fleet.rollouts.strategy import budget_of
 from souverix.formatting import counted
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2

@@ -24,7 +24,7 @@ from controller.fleet.assignment.record import Assignment, outline_of, write_ass
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import LATE_INTERVALS
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from controller.fleet.twin.measurements import Change
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal

@@ -25,10 +25,10 @@ from controller.fleet.assignment.evidence import reported_reason
 from controller.fleet.assignment.record import Step, assignment_of, in_progress, step_of
 from controller.fleet.assignment.report import report_of
 from controller.fleet.assignment.states import Observation
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_to
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import delivery_to
 from controller.fleet.desired.change_rules import check_levels
-from controller.fleet.rollout.strategy import budget_of
+from controller.fleet.rollouts.strategy import budget_of
 from controller.fleet.supply.installed import Installed
 from controller.fleet.twin.domain import is_known
 from controller.readmodel.column_types import NEVER

@@ -11,8 +11,8 @@ from controller.fleet.domain_rules import demanding_approval
 from controller.fleet.facts import Facts, authority_in
 from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
 from controller.fleet.revisions.marks import Marks, RolloutId
-from controller.fleet.rollout import gates, jobs
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts import gates, jobs
+from controller.fleet.rollouts.runs import Run
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy

@@ -30,9 +30,9 @@ from controller.features.rollouts.rollout import (
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.facts import some_of
-from controller.fleet.rollout.gates import why_changed, why_missing
-from controller.fleet.rollout.runs import Run
-from controller.fleet.rollout.strategy import aborts_on_failure, budget_of
+from controller.fleet.rollouts.gates import why_changed, why_missing
+from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.strategy import aborts_on_failure, budget_of
 from federation.events.identifiers import Origin
 from federation.state.names import lost_in
 from federation.state.state import State

@@ -11,13 +11,13 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import step_of, write_assignment
 from controller.fleet.assignment.states import BROKEN, UNAVAILABLE
 from controller.fleet.assignment.stepping import Started, start_job_step, start_step
-from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
-from controller.fleet.command.messages import subject_of_command
+from controller.fleet.commands.issuing import MAX_TTL_S, command_id_of
+from controller.fleet.commands.messages import subject_of_command
 from controller.fleet.connectivity.schedule import visit_within_ms
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.transitions import takes_desired_state
-from controller.fleet.rollout.jobs import Job
-from controller.fleet.rollout.strategy import limits_of
+from controller.fleet.rollouts.jobs import Job
+from controller.fleet.rollouts.strategy import limits_of
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal

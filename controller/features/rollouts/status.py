@@ -22,8 +22,8 @@ from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.assignment.rules import id_of
 from controller.fleet.facts import Facts, authority_in
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollout.runs import RUN_COLLECTIONS, Run
-from controller.fleet.rollout.strategy import budget_of
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS, Run
+from controller.fleet.rollouts.strategy import budget_of
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1.facts_pb2 import RolloutRun

@@ -21,7 +21,7 @@ from controller.features.rotation.people import People
 from controller.features.rotation.phases import Step
 from controller.features.rotation.status import request_of, status_of
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, some_of
 from controller.fleet.trust import DomainTrust, audit_record, chain_above, trust_key, trust_of
 from controller.fleet.twin.fields import check_id

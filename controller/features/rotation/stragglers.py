@@ -11,7 +11,7 @@ from typing import NamedTuple
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.rotation.people import People
 from controller.features.rotation.phases import outgoing
-from controller.fleet.command.targets import delivered_domains
+from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import domains_of, exists, home_of
 from controller.fleet.trust import DomainTrust

@@ -8,7 +8,7 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.secret_keys import key_holder_domain, present_key
 from controller.fleet.twin.domain import check_domain

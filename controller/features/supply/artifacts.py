@@ -23,7 +23,7 @@ from controller.features.supply.fields import (
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.features.supply.verifier import ArtifactVerifier
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict

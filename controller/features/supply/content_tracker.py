@@ -11,8 +11,8 @@ from controller.replica.additions import why_incomplete
 from controller.replica.blobs import BlobStore, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from controller.sync.kept_payloads import KeptPayloads
-from controller.sync.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.payload_rights import PayloadRights
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_of

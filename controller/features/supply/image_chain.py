@@ -11,8 +11,8 @@ from typing import Final
 
 from controller.fleet.supply.platforms import name_of, payloads_of
 from controller.replica.replica import Replica
-from controller.sync.kept_payloads import KeptPayloads
-from controller.sync.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.payload_rights import PayloadRights
 from souverix.formats import oci
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import artifact_pb2, release_pb2

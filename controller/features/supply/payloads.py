@@ -15,7 +15,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
-from controller.fleet.command.targets import delivered_domains, delivering_controller
+from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import home_of
 from controller.fleet.supply.other_releases import other_releases
 from controller.replica.additions import why_incomplete
@@ -23,12 +23,12 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
-from controller.rpc.facts.content_use import use_of_payload
 from controller.rpc.restricted_data import check_reader
+from controller.rpc.rules.content_use import use_of_payload
 from controller.rpc.services import Part
 from controller.scheduling.token_bucket import TokenBucket
-from controller.sync.kept_payloads import KeptPayloads
-from controller.sync.payload_rights import PayloadRights
+from controller.sync.content.kept_payloads import KeptPayloads
+from controller.sync.content.payload_rights import PayloadRights
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadAbsent, PayloadError

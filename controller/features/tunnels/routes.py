@@ -9,7 +9,7 @@ from grpc import StatusCode
 from controller.auth.caller import Caller
 from controller.auth.scope import NOT_KNOWN
 from controller.errors.exceptions import AccessDenied, DataKept
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link

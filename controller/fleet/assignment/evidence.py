@@ -17,7 +17,7 @@ from controller.fleet.assignment.report import Report, matches
 from controller.fleet.assignment.states import Observation, State
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.lifecycle.updates import is_replaced_soak
-from controller.fleet.rollout.strategy import Limits
+from controller.fleet.rollouts.strategy import Limits
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 
 #: The time that a connected node gets to receive its spec and to report that an update has started.

@@ -15,13 +15,13 @@ from controller.fleet.assignment.states import (
     Observation,
     State,
 )
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import command_facts, delivery_to
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import command_facts, delivery_to
 from controller.fleet.connectivity.schedule import visit_within_ms
 from controller.fleet.facts import Facts, set_time
-from controller.fleet.rollout.jobs import job_of
-from controller.fleet.rollout.runs import Run
-from controller.fleet.rollout.strategy import Limits, limits_of
+from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.rollouts.runs import Run
+from controller.fleet.rollouts.strategy import Limits, limits_of
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS

@@ -6,7 +6,7 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import owner_of
 from controller.fleet.desired.effective import GovernedField, versions_in
 from controller.fleet.drift_waivers import VERSION_FIELD
-from controller.fleet.rollout.jobs import job_of
+from controller.fleet.rollouts.jobs import job_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     content_for,

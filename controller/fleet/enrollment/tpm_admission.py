@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import former_keys, in_force, recorded_binding
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (

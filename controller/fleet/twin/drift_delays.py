@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollout.gates import levels_for, why_changed
+from controller.fleet.rollouts.gates import levels_for, why_changed
 from controller.fleet.twin.compliance import sources_of_differences
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift

@@ -15,7 +15,7 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import binding_of
-from controller.fleet.command.targets import delivering_controller
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.facts import Home, home_of

@@ -17,10 +17,10 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.blobs import named_by
 from controller.sync.bundle.payloads import PayloadChoice
 from controller.sync.bundle.peers import BundlePeer
 from controller.sync.bundle.sboms import SbomChoice
+from controller.sync.content.blobs import named_by
 from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message

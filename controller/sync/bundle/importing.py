@@ -34,8 +34,8 @@ from controller.sync.bundle.own_streams import (
     repair_from_child,
 )
 from controller.sync.bundle.peers import BundlePeer, link_with, peer_of
+from controller.sync.content.stored_sboms import lacking_chunks, store_chunk
 from controller.sync.log_search import search_log
-from controller.sync.stored_sboms import lacking_chunks, store_chunk
 from federation.errors import InvalidWrite
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_from_message, stream_to_message

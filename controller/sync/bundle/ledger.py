@@ -12,7 +12,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from controller.sync.sboms import MAX_WANTED
+from controller.sync.content.sboms import MAX_WANTED
 from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from controller.fleet.supply.platforms import contents_of, sbom_for
-from controller.sync.sboms import SbomExchange, may_send
-from controller.sync.stored_sboms import DeclaredSbom, artifacts_of, declared_sbom
+from controller.sync.content.sboms import SbomExchange, may_send
+from controller.sync.content.stored_sboms import DeclaredSbom, artifacts_of, declared_sbom
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole

@@ -12,8 +12,8 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.declarations import read_declarations
-from souverix.cli.commands.fleet.payloads import digest_of, download_to, release_files
 from souverix.cli.commands.fleet_changes import plan
+from souverix.cli.commands.supply.payloads import digest_of, download_to, release_files
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, Refused

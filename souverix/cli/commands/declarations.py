@@ -13,11 +13,11 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
 from souverix.cli.commands.federation.domains import DOMAINS
-from souverix.cli.commands.fleet.artifacts import ARTIFACTS
-from souverix.cli.commands.fleet.artifacts import POLICIES as SUPPLY_POLICIES
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
 from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
+from souverix.cli.commands.supply.artifacts import ARTIFACTS
+from souverix.cli.commands.supply.artifacts import POLICIES as SUPPLY_POLICIES
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLICIES
 from souverix.cli.documents import parse_into, placed, read_documents

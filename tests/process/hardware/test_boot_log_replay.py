@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.measurements import efi_program
+from souverix.cli.commands.supply.measurements import efi_program
 from souverix.tpm.boot_log import (
     replay,
 )

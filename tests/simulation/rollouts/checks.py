@@ -17,7 +17,7 @@ from controller.fleet.assignment.states import BROKEN
 from controller.fleet.assignment.states import State as StepState
 from controller.fleet.facts import exists
 from controller.fleet.revisions.history import Revision, history_of
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.state import State

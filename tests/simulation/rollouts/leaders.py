@@ -16,10 +16,10 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.following import Followed, follow
 from controller.fleet.assignment.record import assignment_of, open_steps, write_assignment
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_key
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import delivery_key
 from controller.fleet.facts import Facts
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns

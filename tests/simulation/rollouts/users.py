@@ -14,8 +14,8 @@ from controller.fleet.facts import exists, timestamp
 from controller.fleet.revisions.edits import domain_views, write_policy
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import resumed
-from controller.fleet.rollout.controls import control
-from controller.fleet.rollout.jobs import job_of
+from controller.fleet.rollouts.controls import control
+from controller.fleet.rollouts.jobs import job_of
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext

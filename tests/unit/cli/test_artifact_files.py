@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.fleet.artifacts import signature_in
-from souverix.cli.commands.measurements import expected_measurements
+from souverix.cli.commands.supply.artifacts import signature_in
+from souverix.cli.commands.supply.measurements import expected_measurements
 from souverix.client.errors import BadInput
 from souverix.node.host import measurements
 from souverix.node.host.measurements import files_register, program_register

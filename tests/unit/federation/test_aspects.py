@@ -14,7 +14,7 @@ import hatch_build
 from controller.auth.roles import Role
 from controller.readmodel.store.store import meaning_of
 from controller.replica.shortening import REPORTED_ASPECTS
-from controller.rpc.facts.rules import CHECKS, RULES
+from controller.rpc.rules.table import CHECKS, RULES
 from federation.errors import NotFound
 from federation.events.aspects import DECLARED, JOB, POLICY
 from federation.events.chain import SHORTENED_LANES

@@ -10,7 +10,7 @@ from controller.features.attention.checks.names import check_clash
 from controller.features.rollouts.rollout import rollout_of
 from controller.features.rollouts.run import surroundings_of
 from controller.fleet.facts import Home, home_of
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId

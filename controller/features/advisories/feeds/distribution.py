@@ -22,8 +22,8 @@ from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import additions
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
-from controller.sync.payloads import PayloadsOfParent, tls_to_parent
-from controller.sync.stored_sboms import DeclaredSbom
+from controller.sync.content.payloads import PayloadsOfParent, tls_to_parent
+from controller.sync.content.stored_sboms import DeclaredSbom
 from controller.sync.strategy import strategy_of
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download

@@ -11,7 +11,7 @@ from contextlib import suppress
 from controller.features.advisories.osv.ecosystems import ecosystem_of
 from controller.features.supply.sboms.index import LiveSboms
 from controller.replica.replica import Replica
-from controller.sync.stored_sboms import DeclaredSbom
+from controller.sync.content.stored_sboms import DeclaredSbom
 
 
 class Presence:

@@ -21,7 +21,7 @@ from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import Status
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
-from controller.sync.stored_sboms import DeclaredSbom
+from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import State
 from souverix.v1 import artifact_pb2, plan_pb2

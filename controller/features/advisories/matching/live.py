@@ -29,7 +29,7 @@ from controller.fleet.supply.installed import Installed
 from controller.fleet.supply.platforms import contents_of, installed_digest, sbom_for
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
-from controller.sync.stored_sboms import DeclaredSbom
+from controller.sync.content.stored_sboms import DeclaredSbom
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT
 from souverix.v1 import advisory_feed_pb2, artifact_pb2

@@ -11,7 +11,7 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.command.messages import delivery_record
+from controller.fleet.commands.messages import delivery_record
 from controller.fleet.facts import Facts, authority_in, optional_ms, some_of, state_of
 from federation.events.aspects import DELIVERY
 from federation.events.clock import wall_ms_of

@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import exists, is_retired, state_of
-from controller.fleet.rollout.runs import Run, run_of, runs_in
+from controller.fleet.rollouts.runs import Run, run_of, runs_in
 from federation.state.applied import Applied
 from souverix.v1 import attention_pb2
 

@@ -30,7 +30,7 @@ from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import Scope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import Part
-from controller.sync.stored_sboms import declared_sbom
+from controller.sync.content.stored_sboms import declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
 from souverix.internal.v1 import facts_pb2

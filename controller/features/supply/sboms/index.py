@@ -48,8 +48,8 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
-from controller.sync.sboms import SbomExchange
-from controller.sync.stored_sboms import DeclaredSbom, declared_sbom
+from controller.sync.content.sboms import SbomExchange
+from controller.sync.content.stored_sboms import DeclaredSbom, declared_sbom
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key

@@ -9,7 +9,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import DAMAGED, Installed
 from controller.fleet.supply.releases import measured_release
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.stored_sboms import DeclaredSbom
+from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import State

@@ -12,8 +12,8 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.fleet.artifacts import UNVERIFIED
-from souverix.cli.commands.vulnerabilities import print_findings, suppressed_option
+from souverix.cli.commands.supply.artifacts import UNVERIFIED
+from souverix.cli.commands.supply.vulnerabilities import print_findings, suppressed_option
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word

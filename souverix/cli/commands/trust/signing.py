@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.fleet.artifacts import POLICIES
-from souverix.cli.commands.fleet.payloads import digest_of
+from souverix.cli.commands.supply.artifacts import POLICIES
+from souverix.cli.commands.supply.payloads import digest_of
 from souverix.cli.commands.trust.authority_files import passphrase_in
 from souverix.cli.commands.trust.key_files import private_key
 from souverix.cli.requests import repeat_if_changed

@@ -13,13 +13,13 @@ from controller.features.nodes import history as node_history
 from controller.fleet.revisions.history import PolicyHistory
 from controller.rpc import past as node_past
 from controller.rpc.blobs import BlobDownloads
-from controller.rpc.facts import (
+from controller.rpc.rules import (
     approval_checks,
     freeze_checks,
     policy_checks,
     supply_checks,
 )
-from controller.rpc.facts.rules import RULES, FactRule
+from controller.rpc.rules.table import RULES, FactRule
 from controller.rpc.walk import Walk
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted

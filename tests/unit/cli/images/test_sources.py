@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.fleet.images import default_id
+from souverix.cli.commands.supply.images import default_id
 from souverix.cli.images.evidence import evidence_of
 from souverix.cli.images.layout import Layout
 from souverix.cli.images.repository import Repository

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from controller.fleet.command.targets import resolve
+from controller.fleet.commands.targets import resolve
 from controller.fleet.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_key
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import delivery_key
 from federation.events.aspects import (
     DELIVERY,
 )

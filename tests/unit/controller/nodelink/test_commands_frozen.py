@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.command import deliverer
-from controller.fleet.command.decommission_steps import command_for
+from controller.fleet.commands import deliverer
+from controller.fleet.commands.decommission_steps import command_for
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC

@@ -9,8 +9,8 @@ import grpc
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.command.issuing import MAX_ACTION_BYTES
-from controller.fleet.command.messages import NOT_HEARD_OF
+from controller.fleet.commands.issuing import MAX_ACTION_BYTES
+from controller.fleet.commands.messages import NOT_HEARD_OF
 from controller.fleet.facts import timestamp
 from federation.events.aspects import (
     COMMAND,

@@ -14,7 +14,7 @@ from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.nodes.writes import NodeWrites
 from controller.fleet.lifecycle.stages import Stage
-from controller.rpc.facts.rules import RULES, ruled_aspects
+from controller.rpc.rules.table import RULES, ruled_aspects
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
     AUTHORITY,

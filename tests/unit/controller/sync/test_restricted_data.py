@@ -11,9 +11,9 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from controller.rpc.restricted_data import check_reader
-from controller.sync import blobs
+from controller.sync.content import blobs
 from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key

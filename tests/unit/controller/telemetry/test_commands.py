@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.command.delivery import Target
+from controller.fleet.commands.delivery import Target
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2

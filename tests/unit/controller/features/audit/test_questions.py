@@ -21,8 +21,8 @@ from controller.features.audit import api
 from controller.fleet.audit import entries
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.command.delivery import Target
-from controller.fleet.command.messages import delivery_key
+from controller.fleet.commands.delivery import Target
+from controller.fleet.commands.messages import delivery_key
 from controller.fleet.facts import timestamp
 from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key

@@ -14,7 +14,7 @@ from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.facts import exists, home_of
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN

@@ -20,8 +20,8 @@ from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMe
 from controller.fleet.desired.effective import effective_state, policies_of_node
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.rules import policy_checks
 from federation.errors import WrongState
 from federation.events.aspects import (
     ARTIFACT,

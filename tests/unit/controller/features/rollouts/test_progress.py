@@ -10,7 +10,7 @@ from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.progress import MAX_CANARIES, advance
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 

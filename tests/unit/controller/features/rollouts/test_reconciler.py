@@ -18,8 +18,8 @@ from controller.fleet.assignment.states import State
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import history_of
-from controller.fleet.rollout.controls import stopped_by_user
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.controls import stopped_by_user
+from controller.fleet.rollouts.runs import Run
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key

@@ -17,7 +17,7 @@ from controller.features.rollouts.run import (
     next_run,
     surroundings_of,
 )
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.federation_fixture import ROOT, root_controller

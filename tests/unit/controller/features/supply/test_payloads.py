@@ -13,7 +13,7 @@ from controller.auth.caller import Caller
 from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
 from controller.features.supply.payloads import PayloadMethods
-from controller.sync.payload_rights import PayloadRights
+from controller.sync.content.payload_rights import PayloadRights
 from souverix.payloads.errors import PayloadAbsent
 from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest

@@ -20,7 +20,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, history_of
-from controller.fleet.rollout.controls import control
+from controller.fleet.rollouts.controls import control
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.events.aspects import (

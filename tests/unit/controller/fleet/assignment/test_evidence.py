@@ -8,7 +8,7 @@ from controller.fleet.assignment.evidence import REACTION_MS, observe
 from controller.fleet.assignment.report import Report
 from controller.fleet.assignment.states import Observation, State
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.strategy import Limits
+from controller.fleet.rollouts.strategy import Limits
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import node_pb2
 

@@ -10,7 +10,7 @@ from controller.fleet.assignment.states import State
 from controller.fleet.assignment.stepping import Started, start_job_step
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.facts import timestamp
-from controller.fleet.rollout.runs import Run
+from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import command_pb2, connectivity_pb2

@@ -11,7 +11,7 @@ from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
 from controller.fleet.revisions.history import PolicyHistory, history_of, revision_of
 from controller.fleet.revisions.marks import RolloutId
-from controller.fleet.rollout.controls import control
+from controller.fleet.rollouts.controls import control
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
 from federation.writes.lost_changes import show_lost_changes

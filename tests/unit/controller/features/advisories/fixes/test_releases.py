@@ -15,7 +15,7 @@ from controller.features.advisories.fixes import releases
 from controller.features.advisories.matching import live
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.supply.trust import effective_policy, trust_of
-from controller.sync import sboms
+from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import (
     artifact_pb2,

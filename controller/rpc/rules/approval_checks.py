@@ -1,0 +1,148 @@
+"""Checks of `rules.py` that keep other writes from bypassing an approval requirement. They raise `WrongState`.
+
+Policy revisions and jobs wait for their approval (`controller/fleet/revisions/`). Writes that cannot wait are rejected
+if they would change a node's software. A requirement rejects no write upstream of its domain, because one zone could
+otherwise block the updates of its siblings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.auth.roles import Role
+from controller.fleet.desired.software import added_releases, releases_in
+from controller.fleet.domain_rules import approval_domain_of, demanding_approval, path_to
+from controller.fleet.facts import Facts, exists, resource_name, state_of
+from controller.fleet.revisions.history import histories_along
+from controller.fleet.rollouts.jobs import Job, job_of
+from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.supply.release_index import covers
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.node import find_node
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.filter import rollout_filter
+from controller.readmodel.node_summary import summarise
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.rpc.rules.change import FactChange
+from federation.errors import WrongState
+from federation.events.aspects import DESIRED_STATE
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2, node_pb2
+
+
+def check_node(change: FactChange) -> None:
+    """Rejects a node spec or override that changes the node's software. Raises `WrongState`.
+
+    A new node may get the versions of its policies.
+    """
+    domain, subject, aspect = change.key
+    approval_domain = _approval_domain(change, domain)
+    if not approval_domain or change.new is None:
+        return
+    if aspect == DESIRED_STATE:
+        # This includes a version that an enforced policy overrules at present.
+        current = change.key.read(change.before) or node_pb2.DesiredState()
+        if added := releases_in(change.new) - releases_in(current):
+            raise _rejected(approval_domain, f"{subject} would get {min(added)}")
+    if exists(change.before, domain, subject):
+        _check_same_software(change, domain, approval_domain)
+
+
+def check_move(change: FactChange[facts_pb2.Placement]) -> None:
+    """Rejects a move that changes the node's software. Raises `AccessDenied` if it escapes a requirement."""
+    source, target = change.key.domain, change.written.domain
+    if source == target:
+        return
+    target_path = path_to(change.after, target)
+    departed = [each for each in path_to(change.after, source) if each not in target_path]
+    for ancestor in demanding_approval(change.after, departed):
+        change.require(Role.DOMAIN_ADMIN, ancestor, "moving a node out of an approval requirement")
+    if approval_domain := _approval_domain(change, target):
+        _check_same_software(change, target, approval_domain)
+
+
+def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
+    """Rejects a command that names a version, a payload or an updater. Raises `WrongState`."""
+    if names_software(change.written.action) and (
+        approval_domain := _approval_domain(change, change.key.domain)
+    ):
+        raise _rejected(approval_domain, "the command names a version, a payload or an updater")
+
+
+def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
+    """Rejects an artifact that would give an approved version unapproved content. Raises `WrongState`."""
+    new = change.new
+    if new is None or (change.old is not None and _content(change.old) == _content(new)):
+        return
+    for history in histories_along(change.before, change.key.domain):
+        for revision in filter(None, (history.current, history.stable)):
+            is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
+            if is_protected and any(
+                covers(new, component.target_version, name)
+                and revision.record.release_digests.get(name) != new.digest
+                for name, component in revision.spec.components.items()
+            ):
+                raise WrongState(
+                    f"revision {revision.id} of {history.name} declares version {new.version} of {new.component}, and "
+                    "no approval covers this content; give the artifact another version",
+                    subject=history.name,
+                )
+
+
+def _approval_domain(change: FactChange, domain: str) -> str:
+    return change.once(("approval", domain), lambda: approval_domain_of(change.after, domain))
+
+
+def _rejected(approval_domain: str, problem: str) -> WrongState:
+    return WrongState(
+        f"domain {approval_domain} requires approval for software changes, and {problem}; declare the version in a "
+        "policy, and have another user approve it",
+        domain=approval_domain,
+    )
+
+
+def _check_same_software(change: FactChange, target: str, approval_domain: str) -> None:
+    """Compares a node's software before a change with its software afterwards, when it is in the domain `target`."""
+    source, subject, _ = change.key
+    if added := added_releases(change.before, change.after, subject, source, target):
+        raise _rejected(approval_domain, f"{subject} would get {min(added)}")
+    now_ms = change.after.wall_ms
+    for job in change.once(
+        (_approved_jobs, target), lambda: list(_approved_jobs(change.after, target, now_ms))
+    ):
+        was_selected, was_eligible = _matches(change.before, job, source, subject, now_ms)
+        is_selected, is_eligible = _matches(change.after, job, target, subject, now_ms)
+        if is_selected and (not was_selected or (is_eligible and not was_eligible)):
+            raise _rejected(
+                approval_domain, f"{subject} would join {job.name}, which was approved without it"
+            )
+
+
+def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
+    """Yields the approved jobs that can still change the software of a domain's nodes."""
+    for owner in path_to(facts, domain):
+        for subject in state_of(facts).subjects_of(owner, "jobs"):
+            job = job_of(facts, resource_name(owner, subject))
+            if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
+                continue
+            if job.marks.approval is not None and names_software(job.spec.action):
+                yield job
+
+
+def _matches(facts: Facts, job: Job, domain: str, subject: str, now_ms: int) -> tuple[bool, bool]:
+    """Returns whether a job selects a node, and whether the node meets the job's condition."""
+    node, owner = find_node(facts, subject, within=domain), job.rollout.owner
+    if node is None or owner not in path_to(facts, domain):
+        return False, False
+    columns = NodeColumns(facts)
+    columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), node))
+    row = Snapshot(columns, now_ms, {})
+    is_selected, is_eligible = (
+        bool(rollout_filter(text, owner)(row, ALL_ROWS)[0])
+        for text in (job.spec.node_filter, job.spec.strategy.condition)
+    )
+    return is_selected, is_eligible
+
+
+def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
+    return artifact.kind, artifact.component, artifact.version, artifact.digest

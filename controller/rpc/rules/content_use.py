@@ -1,0 +1,117 @@
+"""Finds who still needs a release, before its artifact or its payloads are deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.desired.effective import (
+    Level,
+)
+from controller.fleet.facts import resource_name
+from controller.fleet.revisions.approvals import related_domains
+from controller.fleet.revisions.history import histories_in
+from controller.fleet.rollouts.jobs import job_of
+from controller.fleet.supply.platforms import contents_of, payloads_of
+from controller.fleet.supply.release_index import Claim, ReleaseIndex, covers
+from controller.fleet.twin.domain import live_subtree, nodes_in
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    NODE_ASSIGNMENT,
+    POLICY_REVISION,
+)
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import State
+from souverix.v1 import command_pb2
+
+
+def use_of_release(state: State, release: Claim) -> str:
+    """Describes a policy revision, job or node in the release's subtree that needs it. Empty if there is none."""
+    domains = live_subtree(state, release.domain)
+    uses = (find(state, domains, release) for find in (_policies, _jobs, _nodes, _assignments))
+    return next(chain.from_iterable(uses), "")
+
+
+def use_of_payload(state: State, own_domain: str, digest: str) -> str:
+    """Describes one thing above, in or below a domain that declares or runs a payload; empty if none does."""
+    index, needle = ReleaseIndex(state), digest.encode()
+    artifacts = [
+        artifact
+        for domain in dict.fromkeys((*index.path(own_domain), *live_subtree(state, own_domain)))
+        for artifact in index.all_artifacts(domain)
+        if needle in artifact.write.raw
+        and any(digest in payloads_of(content) for content in contents_of(artifact.write.body()))
+    ]
+    for artifact in artifacts:
+        if artifact.exists:
+            return f"{artifact.name} declares it"
+    for claim in dict.fromkeys(artifact.claim for artifact in artifacts):
+        top = own_domain if claim.domain in index.path(own_domain) else claim.domain
+        if use := use_of_release(state, claim._replace(domain=top)):
+            return use
+    return ""
+
+
+def _policies(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    for history in chain.from_iterable(histories_in(state, each) for each in domains):
+        for revision in history.with_releases:
+            if _names(revision.spec, release):
+                earlier = "" if revision is history.latest else f"revision {revision.id} of "
+                yield f"{earlier}{history.name} declares version {release.version}"
+
+
+def _jobs(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    for domain in domains:
+        for subject in state.subjects_of(domain, "jobs"):
+            job = job_of(state, resource_name(domain, subject))
+            if job and not job.marks.has_abort and _names(job.spec.action.apply_config, release):
+                yield f"{job.name} declares version {release.version}"
+
+
+def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    facts, needle = Scan(state), release.version.encode()
+    for domain in domains:
+        for node in nodes_in(facts, domain):
+            desired = facts.winner(Key(domain, node.subject, DESIRED_STATE))
+            actual = facts.winner(Key(domain, node.subject, ACTUAL_STATE))
+            # The version appears literally in the events, so only those that contain it need decoding.
+            if not any(each is not None and needle in each.raw for each in (desired, actual)):
+                continue
+            if actual and any(covers(release, c.version, c.name) for c in actual.body().components):
+                yield f"{node.subject} runs version {release.version}"
+            if desired and _names(desired.body(), release):
+                yield f"{node.subject} is to run version {release.version}"
+
+
+def _assignments(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+    """Finds nodes that pin a revision which their policy's history no longer retains, or would roll back to one."""
+    facts = Scan(state)
+    # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
+    needles = [each.encode() for each in _revisions_naming(facts, release)]
+    for domain in domains if needles else ():
+        assignments = Assignments(facts, domain)
+        for node in nodes_in(facts, domain):
+            writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
+            if any(needle in each.raw for each in writes for needle in needles) and any(
+                covers(release, version, name)
+                for name, version in assignments.of(node.subject).releases()
+            ):
+                yield f"{node.subject} has version {release.version} in its present or previous assignment"
+
+
+def _revisions_naming(facts: Scan, release: Claim) -> Iterator[str]:
+    for owner in related_domains(facts, release.domain):
+        for subject in facts.state.subjects_of(owner, "revisions"):
+            record = POLICY_REVISION.read(facts, owner, subject)
+            if record is not None and _names(record.spec, release):
+                yield subject.partition(".")[2]
+
+
+def _names(declared: Level | command_pb2.ApplyConfig, release: Claim) -> bool:
+    return any(
+        covers(release, declared.components[name].target_version, name)
+        for name in declared.components
+    )

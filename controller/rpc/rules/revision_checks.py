@@ -1,0 +1,74 @@
+"""The steps of `rules.py` that record revisions, approval requirements and emergency overrides."""
+
+from __future__ import annotations
+
+from controller.fleet.facts import resource_name, timestamp
+from controller.fleet.revisions.approvals import related_domains, required_since_ms
+from controller.fleet.revisions.edits import draft_revision
+from controller.fleet.revisions.history import PolicyHistory, histories_in, history_of
+from controller.fleet.revisions.marks import overridden
+from controller.fleet.rollouts.jobs import job_of
+from controller.rpc.rules.change import FactChange
+from controller.rpc.rules.freeze_checks import authorize_emergency
+from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
+from federation.events.identifiers import Key
+from federation.events.invalid_values import MAX_SECONDS
+from souverix.v1 import domain_pb2, job_pb2, policy_pb2
+
+
+def history_before(change: FactChange[policy_pb2.PolicySpec]) -> PolicyHistory:
+    """Returns the history of the edited policy without the edit."""
+    return history_of(change.before, change.key.domain, change.key.subject.partition("/")[2])
+
+
+def record_revision(change: FactChange[policy_pb2.PolicySpec]) -> None:
+    """Records an edit in the policy's history, unless the request has done so, as an undo does.
+
+    This must be the last step, because `change.before` does not hide what a step drafts.
+    """
+    index = Key(*change.key[:2], POLICY_HISTORY)
+    if change.before.siblings(index) == change.after.siblings(index):
+        draft_revision(
+            change.before,
+            change.context.write,
+            history_before(change),
+            change.new,
+            author=change.caller.principal,
+            now_ms=change.after.wall_ms,
+        )
+
+
+def record_requirement(change: FactChange[domain_pb2.DomainSpec]) -> None:
+    """Records when a domain starts to require approval: after every edit and promotion, whatever the clocks say.
+
+    A domain already under an ancestor's requirement inherits its start, so that no waiting revision is exempted.
+    """
+    was_required = change.old is not None and change.old.requires_approval
+    if was_required or change.new is None or not change.new.requires_approval:
+        return
+    facts, (domain, subject, _) = change.before, change.key
+    is_new = domain not in change.after.state.authority.records
+    known_domain = change.new.parent if is_new else domain
+    times_ms = (
+        max(revision.time_ms, revision.stable_ms or 0) + 1
+        for owner in related_domains(facts, known_domain)
+        for history in histories_in(facts, owner)
+        for revision in history.revisions
+    )
+    start_ms = required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
+    # A descendant can record the last valid time, and a later one would be read as absent.
+    start_time = timestamp(min(start_ms, MAX_SECONDS * 1000))
+    change.context.write(
+        domain, subject, APPROVAL_REQUIREMENT, APPROVAL_REQUIREMENT.message(start_time=start_time)
+    )
+
+
+def record_job_emergency(change: FactChange[job_pb2.JobSpec]) -> None:
+    """Records which freezes the author of an emergency job may override. Raises `AccessDenied`."""
+    job = job_of(change.after, resource_name(*change.key[:2]))
+    if job is not None and (reason := job.spec.override_constraints):
+        emergency = authorize_emergency(
+            change.context, change.authorizer, change.caller, change.key.domain, job.name, reason
+        )
+        key, marks = overridden(change.after, job.rollout, emergency)
+        change.context.write(*key, marks)

@@ -1,0 +1,48 @@
+"""The supply policy for writes: the checks of `rules.py` for facts that name a version. Each raises `NotVerified`.
+
+`controller/fleet/supply/admission_policy.py` decides what is verified.
+"""
+
+from __future__ import annotations
+
+from controller.fleet.desired.effective import Level, versions_in
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admitted_content import names_software, why_not_admitted
+from controller.rpc.rules.change import FactChange
+from federation.errors import NotVerified
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import job_pb2
+
+
+def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
+    """Rejects a command or job with a version or payload that its domain does not admit. Raises `NotVerified`."""
+    if change.new is not None and names_software(change.new.action):
+        domain, apply = change.key.domain, change.new.action.apply_config
+        if reason := why_not_admitted(_supply_policy(change), domain, apply):
+            raise NotVerified(reason, domain=domain)
+
+
+def check_versions(change: FactChange[Level]) -> None:
+    """Rejects a new version in a policy or override that its domain does not admit. Raises `NotVerified`.
+
+    A version that is already declared may stay, and is held back where it would apply.
+    """
+    supply_policy, domain = _supply_policy(change), change.key.domain
+    old, new = change.old, change.new
+    old_versions = versions_in(old) if old is not None else {}
+    for declared, version in versions_in(new).items() if new is not None else ():
+        component = declared.component
+        if old_versions.get(declared) != version and not supply_policy.admits(
+            domain, version, component
+        ):
+            coverage = supply_policy.coverage(domain, version, component)
+            raise NotVerified(
+                f"the supply policy of domain {domain} admits only verified software: {coverage.message}",
+                domain=domain,
+                version=version,
+                artifact=coverage.artifact,
+            )
+
+
+def _supply_policy(change: FactChange) -> AdmissionPolicy:
+    return change.once(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

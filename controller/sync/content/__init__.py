@@ -1,0 +1,1 @@
+"""Transfers blobs, SBOMs and payloads between controllers."""

@@ -1,0 +1,1 @@
+"""Commands for the software supply chain: artifacts, images, advisories and vulnerabilities."""

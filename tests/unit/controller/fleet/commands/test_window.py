@@ -1,0 +1,222 @@
+"""Commands to many nodes: the window bounds what is under way, starves nobody, and changes no outcome."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from unittest.mock import patch
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from controller.fleet.commands import deliverer, window
+from controller.fleet.commands.deliverer import (
+    Deliverer,
+    Record,
+    SendCommand,
+)
+from controller.fleet.commands.delivery import Answer, Delivery, DeliveryState, Semantics, Target
+from controller.fleet.commands.inputs import (
+    Answered,
+    CancelSeen,
+    CommandSeen,
+    Input,
+    LinkClosed,
+    LinkOpened,
+    Recorded,
+)
+from controller.fleet.commands.messages import CommandForNodes
+from controller.fleet.commands.window import MAX_HOLD_MS, PLACES
+from souverix.v1 import command_pb2
+from tests.examples import examples
+
+PING = command_pb2.Action(ping=command_pb2.Ping())
+HOUR_MS = 3_600_000
+
+
+class Zone:
+    """A deliverer with its log, and the nodes that are linked to it."""
+
+    def __init__(self, nodes: int) -> None:
+        self.nodes = tuple(f"n{number}" for number in range(nodes))
+        self.now_ms = 0
+        self.records: list[Delivery] = []
+        self.sends: list[SendCommand] = []
+        self.commands: dict[str, CommandSeen] = {}
+        self.links: dict[str, bytes] = {}
+        self._opened = 0
+        self.core = Deliverer(1, None, lambda: 0.0)
+        for node in self.nodes:
+            self.link(node)
+
+    @property
+    def log(self) -> dict[Target, Delivery]:
+        return {each.target: each for each in self.records}
+
+    def step(self, event: Input) -> None:
+        self._apply(self.core.step(event, self.now_ms))
+
+    def run(self, duration_ms: int = 0) -> None:
+        """Ticks whenever the deliverer asks for it."""
+        end_ms = self.now_ms + duration_ms
+        while (due_ms := self.core.next_due_ms()) is not None and due_ms <= end_ms:
+            self.now_ms = max(self.now_ms, due_ms)
+            self._apply(self.core.tick(self.now_ms))
+        self.now_ms = end_ms
+
+    def _apply(self, effects: list[deliverer.Effect]) -> None:
+        self.records += (each.delivery for each in effects if isinstance(each, Record))
+        self.sends += (each for each in effects if isinstance(each, SendCommand))
+        self.core.committed()
+
+    def link(self, node: str) -> None:
+        self._opened += 1
+        self.links[node] = str(self._opened).encode()
+        self.step(LinkOpened(node, "zone", self.links[node]))
+
+    def issue(self, nodes: tuple[str, ...], semantics: Semantics = Semantics.AT_LEAST_ONCE) -> str:
+        name = f"c{len(self.commands):03}"
+        command = CommandForNodes("zone", name, PING, semantics, nodes, HOUR_MS, 0)
+        self.commands[name] = CommandSeen(command, {})
+        self.step(self.commands[name])
+        return name
+
+    def answer(self, target: Target, recorded: Delivery | None = None) -> None:
+        self.step(Answered(target, Answer(DeliveryState.SUCCEEDED), recorded))
+
+    def fail_over(self) -> None:
+        self.core, self.links, log = Deliverer(2, None, lambda: 0.0), {}, self.log
+        for name, seen in self.commands.items():
+            known = {
+                t.node: Recorded(d, False, True) for t, d in log.items() if t.command_id == name
+            }
+            self.step(CommandSeen(seen.command, known, seen.cancel_requested))
+
+
+def test_five_large_commands_finish_with_one_send_and_two_records_for_each_node() -> None:
+    zone, answered = Zone(PLACES), 0
+    for _ in range(5):
+        zone.issue(zone.nodes)
+    while zone.core.open_count():
+        zone.run()
+        assert 0 < len(zone.sends) - answered < PLACES
+        for send in zone.sends[answered:]:
+            zone.answer(send.target)
+        answered = len(zone.sends)
+    assert (len(zone.sends), len(zone.records)) == (5 * PLACES, 10 * PLACES)
+
+
+def test_silent_nodes_hold_their_places_only_for_a_short_time() -> None:
+    zone = Zone(PLACES)
+    zone.issue(zone.nodes)
+    zone.run(MAX_HOLD_MS - 1)
+    assert len(zone.sends) == PLACES // 2
+    zone.run(1)
+    assert len(zone.sends) == PLACES
+
+
+def test_a_small_command_overtakes_a_large_one_but_not_at_its_own_node() -> None:
+    zone = Zone(PLACES)
+    large = zone.issue(zone.nodes)
+    zone.run()
+    zone.sends.clear()
+    small = zone.issue((last := zone.nodes[-1],))
+    zone.run()
+    assert [send.target[1:] for send in zone.sends] == [(large, last), (small, last)]
+
+
+def test_a_cancel_stops_what_waits_for_its_turn() -> None:
+    zone = Zone(PLACES)
+    name = zone.issue(zone.nodes)
+    zone.run()
+    zone.step(CancelSeen("zone", name))
+    zone.run(MAX_HOLD_MS)
+    states = Counter(each.state for each in zone.log.values())
+    assert states == {DeliveryState.DISPATCHED: PLACES // 2, DeliveryState.CANCELLED: PLACES // 2}
+
+
+_NODES = st.sampled_from([f"n{number}" for number in range(6)])
+_HAPPENINGS = st.lists(
+    st.tuples(
+        st.sampled_from(["once", "issue", "issue", "cut", "link", "answer", "cancel", "fail over"]),
+        st.lists(_NODES, min_size=1, unique=True).map(tuple),
+        st.sampled_from([None, 0, 100, 3000]),
+    ),
+    max_size=25,
+)
+Happening = tuple[str, tuple[str, ...], int | None]
+
+
+def played(happenings: list[Happening], places: int) -> Zone:
+    """Plays the happenings, each followed by some time. Then all nodes connect, and answer what they have got."""
+    with (
+        patch.object(window, "PLACES", places),
+        patch.object(deliverer, "MAX_WORK_PER_TICK", places),
+    ):
+        zone = Zone(6)
+        for kind, nodes, duration_ms in happenings:
+            happen(zone, kind, nodes)
+            if duration_ms is not None:
+                zone.run(duration_ms)
+        happen(zone, "link", tuple(node for node in zone.nodes if node not in zone.links))
+        zone.run(HOUR_MS // 2)
+        happen(zone, "answer", zone.nodes)
+        zone.run(HOUR_MS)
+    return zone
+
+
+def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
+    match kind:
+        case "once" | "issue":
+            zone.issue(nodes, Semantics.AT_MOST_ONCE if kind == "once" else Semantics.AT_LEAST_ONCE)
+        case "cut" | "link":
+            for node in nodes:
+                zone.links.pop(node, None)
+                zone.step(LinkClosed(node))
+                if kind == "link":
+                    zone.link(node)
+        case "answer":
+            for send in list(zone.sends):
+                if send.target.node in nodes and send.target.node in zone.links:
+                    zone.answer(send.target, zone.log[send.target])
+        case "cancel" if zone.commands:
+            name = max(zone.commands)
+            zone.commands[name] = CommandSeen(zone.commands[name].command, {}, True)
+            zone.step(CancelSeen("zone", name))
+        case "fail over":
+            zone.fail_over()
+
+
+@examples(percent=60)
+@given(_HAPPENINGS, st.sampled_from([1, 2, 5, PLACES]))
+@example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
+def test_the_promises_of_delivery_hold_with_any_window(
+    happenings: list[Happening], places: int
+) -> None:
+    zone = played(happenings, places)
+    links, first_sends = defaultdict(list), defaultdict(list)
+    for send in zone.sends:
+        links[send.target].append(send.link_id)
+        if send.attempt == 1:
+            first_sends[send.target.node].append(send.target.command_id)
+    assert all(names == sorted(names) for names in first_sends.values())
+    assert len(zone.log) == sum(len(seen.command.nodes) for seen in zone.commands.values())
+    for target, delivery in zone.log.items():
+        seen = zone.commands[target.command_id]
+        assert delivery.attempts == len(links[target]) == len(set(links[target]))
+        assert delivery.attempts <= 1 or seen.command.semantics is Semantics.AT_LEAST_ONCE
+        assert delivery.attempts or seen.cancel_requested
+        assert (delivery.answer is not None) == bool(delivery.attempts)
+        outcomes = [e.state for e in zone.records if e.target == target and e.is_terminal]
+        if outcomes[0] is DeliveryState.INDETERMINATE:
+            del outcomes[0]  # The node's late result resolves it.
+        assert set(outcomes) == {delivery.state}
+
+
+@examples(percent=40)
+@given(_HAPPENINGS)
+def test_a_window_changes_no_outcome_of_commands_that_may_be_repeated(
+    happenings: list[Happening],
+) -> None:
+    uncancelled = [each for each in happenings if each[0] not in ("once", "cancel")]
+    narrow, unlimited = (played(uncancelled, places).log for places in (2, 10**9))
+    assert {t: d.state for t, d in narrow.items()} == {t: d.state for t, d in unlimited.items()}

@@ -1,0 +1,177 @@
+"""Chunks over real sessions: asked for with the events that name them, passed on upwards when they come, and the
+acknowledgement that waits for them.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from controller.replica.blobs import BlobStore, ChunkMissing
+from controller.replica.owners import Owned
+from controller.sync.content import blobs
+from federation.events.identifiers import Lane, Origin, StreamId
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import child_limit_pb2, domain_pb2
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.replica.following import Following
+from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
+from tools.lab.waiting import until
+
+
+def path_of(place: Controller, digest: str) -> Path:
+    name = digest.partition(":")[2]
+    return place.config.controller.data_dir / "values" / name[:2] / name
+
+
+async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree) -> None:
+    stream = await observe(pair["zone"], "n1", b"one", b"two")
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+    for data in (b"one", b"two"):
+        assert await store_of(pair["global"]).get(sha256_digest(data)) == data
+
+
+async def test_a_failed_chunk_lookup_is_retried_in_the_same_session(pair: Tree) -> None:
+    session = pair["zone"].links.parent
+    with patch.object(BlobStore, "missing_for_owners", side_effect=OSError("I/O error")) as lookup:
+        stream = await observe(pair["zone"], "n1", b"one")
+        await until(lambda: lookup.called, "the lookup")
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+    assert pair["zone"].links.parent is session
+
+
+async def test_a_failed_chunk_transfer_is_repeated_in_a_new_session(pair: Tree) -> None:
+    with patch.object(BlobStore, "get_owned", side_effect=RuntimeError("broken")) as read:
+        stream = await observe(pair["zone"], "n1", b"one")
+        await until(lambda: read.called, "the request for the chunk")
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+
+
+async def test_more_chunks_than_may_be_under_way_all_come(
+    pair: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs, "MAX_IN_FLIGHT", 3)
+    chunks = [f"chunk {number}".encode() for number in range(20)]
+    stream = await observe(pair["zone"], "n1", *chunks)
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+    assert await store_of(pair["global"]).missing(map(sha256_digest, chunks)) == []
+
+
+async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_is_room(
+    pair: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs, "RETRY_S", 0.05)
+    zone, top = pair["zone"], pair["global"]
+    blocked = path_of(top, sha256_digest(b"blocked"))
+    blocked.parent.parent.mkdir(parents=True, exist_ok=True)
+    blocked.parent.write_text("a file where the store's directory should be")
+    stream = await observe(zone, "n1", b"free")
+    await until(lambda: acknowledged(zone, stream) == 1, "the first acknowledgement")
+    await observe(zone, "n2", b"blocked")
+    await observe(zone, "n3", b"free")
+    await until(lambda: top.replica.state.received(stream) == 3, "the events above")
+    await zone.create_policy("zone", "later")
+    await until(lambda: top.knows("zone", "later"), "what comes later")
+    assert acknowledged(zone, stream) == 1
+    assert zone.links.parent is not None
+    assert not zone.links.parent.session.is_in_sync
+
+    session = zone.links.parent.session
+    blocked.parent.unlink()
+    await until(lambda: acknowledged(zone, stream) == 3, "the acknowledgement")
+    assert zone.links.parent.session is session
+    assert blocked.read_bytes() == b"blocked"
+
+
+async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
+    pair: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.replica.additions.POLL_S", 0)
+    monkeypatch.setattr("controller.replica.additions.SILENCE_S", 3600)
+    zone, top = pair["zone"], pair["global"]
+    other = Following(top.host.blobs.additions)
+    stream = await observe(zone, "n1", b"one")
+    await until(path_of(top, sha256_digest(b"one")).exists, "the chunk")
+    await zone.create_policy("zone", "later")
+    await until(lambda: top.knows("zone", "later"), "what comes later")
+    await store_of(top).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.
+    assert not acknowledged(zone, stream)
+    await other.copy_all()
+    await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
+
+
+async def test_a_chunk_that_the_origin_has_lost_does_not_hold_up_its_stream(pair: Tree) -> None:
+    stream = await observe(pair["zone"], "n1", b"lost", stored=False)
+    await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+    assert await store_of(pair["global"]).missing([sha256_digest(b"lost")])
+
+
+async def test_a_parent_that_asks_before_the_child_has_brought_a_chunk_is_answered_when_it_comes(
+    tree: Tree,
+) -> None:
+    tree.add("global")
+    tree.add("region", "global")
+    tree.add("zone", "region")
+    await tree.start()
+    stream = await observe(tree["zone"], "n1", b"far below")
+    await until(lambda: acknowledged(tree["region"], stream) == 1, "the top's acknowledgement")
+    assert await store_of(tree["global"]).get(sha256_digest(b"far below")) == b"far below"
+    await until(
+        lambda: tree["zone"].replica.durability.reached("global", stream) == 1,
+        "the top's acknowledgement at the edge",
+    )
+
+
+async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree.add("global")
+    tree.add("region", "global")
+    tree.add("zone", "region")
+    await tree.start()
+    zone, region = tree["zone"], tree["region"]
+    stream = StreamId("zone", Origin(zone.name, zone.replica.incarnation), Lane.TELEMETRY)
+    digest, get, put = sha256_digest(b"just in time"), BlobStore.get_owned, BlobStore.put
+    await put(store_of(zone), digest, b"just in time", "zone")
+    looked = []
+
+    async def get_late(store: BlobStore, wanted: Owned) -> bytes:
+        try:
+            return await get(store, wanted)
+        except ChunkMissing:
+            looked.append(wanted.digest)
+            await until(lambda: acknowledged(zone, stream) == 1, "the chunk at the region")
+            raise
+
+    async def put_late(store: BlobStore, wanted: str, data: bytes, domain: str) -> None:
+        await until(lambda: looked, "the question from above")
+        await put(store, wanted, data, domain)
+
+    monkeypatch.setattr(BlobStore, "get_owned", get_late)
+    monkeypatch.setattr(BlobStore, "put", put_late)
+    await observe(zone, "n1", b"just in time", stored=False)
+    await until(lambda: acknowledged(region, stream) == 1, "the top's acknowledgement")
+    assert looked == [digest]
+    assert await store_of(tree["global"]).get(digest) == b"just in time"
+
+
+async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(
+    pair: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs, "RETRY_S", 0.05)
+    zone, top = pair["zone"], pair["global"]
+    limit = child_limit_pb2.ChildLimit(blob_bytes_per_day=4)
+    await describe(top, domain_pb2.DomainSpec(child_limits=[limit]))
+    stream = await observe(zone, "n1", b"first")
+    await until(lambda: acknowledged(zone, stream) == 1, "the first acknowledgement")
+    await observe(zone, "n2", b"second")
+    await zone.create_policy("zone", "later")
+    await until(lambda: top.knows("zone", "later"), "what comes later")
+    assert acknowledged(zone, stream) == 1
+    assert await store_of(top).missing([sha256_digest(b"second")])
+    await describe(top, domain_pb2.DomainSpec())
+    await until(lambda: acknowledged(zone, stream) == 2, "the second acknowledgement")
+    assert await store_of(top).get(sha256_digest(b"second")) == b"second"

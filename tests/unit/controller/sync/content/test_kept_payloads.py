@@ -1,0 +1,57 @@
+"""Uploads and deletions of payloads, as another replica repeats them."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.sync.content.kept_payloads import KeptPayloads
+from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD
+from souverix.payloads.files import PayloadStore, Piece, Pieces, on_disk
+from souverix.trust.documents import sha256_digest
+from tools.lab.waiting import until
+
+
+@pytest.fixture
+def payloads(tmp_path: Path) -> KeptPayloads:
+    return KeptPayloads(PayloadStore(tmp_path / "payloads", 100), None, tmp_path / "changes")
+
+
+async def upload(payloads: KeptPayloads, data: bytes) -> str:
+    async def source(*_: object) -> Pieces:
+        yield Piece(0, data, len(data))
+
+    await payloads.take(sha256_digest(data), source)
+    return sha256_digest(data)
+
+
+async def test_the_index_begins_with_the_deletions(payloads: KeptPayloads) -> None:
+    digests = [await upload(payloads, data) for data in (b"one", b"two")]
+    await payloads.delete(max(digests))
+    assert [each.kind for each in payloads.index()] == [CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD]
+
+
+async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(
+    payloads: KeptPayloads, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest, is_copying = await upload(payloads, b"one"), asyncio.Event()
+    [offered] = payloads.index()
+
+    async def slow_disk(*call: Any) -> Any:
+        if CONTENT_KIND_DELETED in call:
+            await is_copying.wait()
+        return await on_disk(*call)
+
+    async def other_replica(*_: object) -> Pieces:
+        is_copying.set()
+        await deleting
+        yield Piece(0, b"one", 3)
+
+    monkeypatch.setattr("controller.sync.content.kept_payloads.on_disk", slow_disk)
+    deleting = asyncio.create_task(payloads.delete(digest))
+    await until(lambda: not payloads.store.kept(), "the file gone")
+    await payloads.copy(offered, other_replica)
+    assert not payloads.store.kept()
