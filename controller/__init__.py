@@ -1,1 +1,1 @@
-"""One controller process: the service of one domain."""
+"""The controller, which runs the control plane of one domain."""

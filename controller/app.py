@@ -1,4 +1,4 @@
-"""Lists the features of a controller, and assembles a replica with them."""
+"""Lists the controller's features and assembles a replica from them."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ from souverix.settings.open_files import allow_connections
 
 _log = logging.getLogger(__name__)
 
-#: In the order of installation. A feature comes after those whose components it asks for with `Host.get`.
+#: Features in installation order. A feature must follow every feature whose components it looks up with `Host.get`.
 FEATURES: tuple[Feature, ...] = (
     peers.install,
     access.install,
@@ -96,10 +96,20 @@ async def assemble(
     known_invalidations: KnownInvalidations | None = None,
     config_file: Path | None = None,
 ) -> AsyncIterator[Host]:
-    """Yields a replica with its features installed. `Host.start` starts it; the end of the block stops it.
+    """Yields a host with its features installed. Start it with `Host.start`; leaving the block stops it.
 
-    `log` and `signer` replace the configured ones; the caller closes its `log`. With `known_invalidations`, the replica
-    replays the log from the beginning. Backups include `config_file`. Raises `ConfigError` and `LogError`.
+    Args:
+        config: The replica's configuration.
+        features: The features to install, in order.
+        log: Overrides the configured event log. The caller is responsible for closing it.
+        signer: Overrides the configured event signing key.
+        links: Overrides the default `Links`.
+        known_invalidations: If set, the replica replays the log from the start with these invalidations applied.
+        config_file: The configuration file to include in backups.
+
+    Raises:
+        ConfigError: If a setting, or a file that it refers to, is unusable.
+        LogError: If the event log cannot be opened.
     """
     keys = signer or load_signer(config)
     credentials, oidc = read_credentials(config), read_oidc(config)
@@ -118,23 +128,26 @@ async def assemble(
 
 
 @contextlib.asynccontextmanager
-async def running(
+async def run_replica(
     config: ControllerConfig,
     known_invalidations: KnownInvalidations | None = None,
     config_file: Path | None = None,
 ) -> AsyncIterator[Replica]:
-    """Runs a replica with all features while the block runs. Raises the error that ends the replica in the block."""
-    body = asyncio.current_task()
+    """Runs a replica with all features for the duration of the block.
 
-    def cancel_body(_: object) -> None:
-        if body is not None:
-            body.cancel()
+    If the replica fails, the block is cancelled and the replica's error is raised.
+    """
+    block_task = asyncio.current_task()
+
+    def cancel_block(_: object) -> None:
+        if block_task is not None:
+            block_task.cancel()
 
     async with assemble(
         config, known_invalidations=known_invalidations, config_file=config_file
     ) as host:
         host.start()
-        host.failure.add_done_callback(cancel_body)
+        host.failure.add_done_callback(cancel_block)
         try:
             yield host.replica
         except asyncio.CancelledError:
@@ -143,7 +156,7 @@ async def running(
         else:
             return
         finally:
-            host.failure.remove_done_callback(cancel_body)
+            host.failure.remove_done_callback(cancel_block)
         raise host.failure.result()
 
 
@@ -154,24 +167,26 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     """
     await asyncio.to_thread(check_data_format, config.controller.data_dir)
     if (links := allow_connections(config.agents.max_links)) < config.agents.max_links:
-        _log.warning("limit of open files is too low for max_links", extra={"direct_links": links})
-    stop, serving, is_assembling = asyncio.Event(), asyncio.current_task(), False
+        _log.warning(
+            "open file limit is too low for agents.max_links", extra={"direct_links": links}
+        )
+    stop, serve_task, is_assembling = asyncio.Event(), asyncio.current_task(), False
 
     def on_signal() -> None:
-        # A member of etcd waits for the others, which may be down.
-        if is_assembling and not stop.is_set() and serving is not None:
-            serving.cancel()
+        # Startup can block indefinitely while the managed etcd member waits for a quorum.
+        if is_assembling and not stop.is_set() and serve_task is not None:
+            serve_task.cancel()
         stop.set()
 
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, on_signal)
     known_invalidations: KnownInvalidations | None = None
     while not stop.is_set():
         config = await asyncio.to_thread(complete_switch, config)
         try:
             is_assembling = True
-            async with running(config, known_invalidations, config_file):
+            async with run_replica(config, known_invalidations, config_file):
                 is_assembling = False
                 await stop.wait()
                 _log.info("stopping")
@@ -182,6 +197,6 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
             known_invalidations = (
                 restart.known_invalidations if isinstance(restart, RebuildRequired) else None
             )
-            body = asyncio.current_task()
-            if body is not None:
-                body.uncancel()
+            task = asyncio.current_task()
+            if task is not None:
+                task.uncancel()

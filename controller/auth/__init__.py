@@ -1,4 +1,4 @@
-"""Decides who may call which method, and in which domains: roles, the table of methods, role bindings.
+"""Authentication and RBAC: client identities, roles, role bindings and per-method access rules.
 
-Decisions use only facts and requests. They read no clock, file or network, and write nothing.
+Authorization depends only on the replicated state and the request. It performs no I/O and does not read the clock.
 """

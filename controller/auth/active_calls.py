@@ -1,4 +1,4 @@
-"""Tracks long-running calls, and ends them when the caller's certificate or token is no longer valid."""
+"""Tracks long-running RPCs and aborts them when the caller's certificate or token is no longer valid."""
 
 from __future__ import annotations
 
@@ -15,32 +15,35 @@ from controller.scheduling.sliced_scan import SlicedScan
 P = TypeVar("P")
 
 
-class ClientRefused(ServiceError):
-    """The caller has no valid certificate or token, or is not who it claims to be. Always audited, whatever the method.
+class ClientRejected(ServiceError):
+    """The caller has no valid certificate or token, or claims a different identity. Audited for every method.
 
-    `client` is set if the certificate itself is valid and a later check refused it.
+    `client` is set if the certificate itself is valid but a later check rejected the caller.
     """
 
     client: ClientIdentity | None = None
 
 
 class _ActiveCall(Generic[P]):
-    """A call in progress."""
+    """An RPC in progress."""
 
     def __init__(self, identity: P, scope: asyncio.Timeout) -> None:
         self.identity = identity
-        self.refusal: ClientRefused | None = None
+        self.refusal: ClientRejected | None = None
         self._scope = scope
 
-    def end(self, refusal: ClientRefused) -> None:
-        """Ends the call now, with the status of `refusal`."""
+    def end(self, refusal: ClientRejected) -> None:
+        """Aborts the RPC immediately with the status of `rejection`."""
         if self.refusal is None and not self._scope.expired():
             self.refusal = refusal
             self._scope.reschedule(asyncio.get_running_loop().time())
 
 
 class ActiveCalls(Generic[P]):
-    """The long-running calls of one listener. `check` raises `ClientRefused` for a caller that is no longer valid."""
+    """The long-running RPCs of one listener.
+
+    `check` must raise `ClientRejected` if a caller's credentials are no longer valid.
+    """
 
     def __init__(self, now: Callable[[], datetime], check: Callable[[P], object]) -> None:
         self._now = now
@@ -50,9 +53,13 @@ class ActiveCalls(Generic[P]):
 
     @contextlib.asynccontextmanager
     async def track(
-        self, identity: P, not_after: datetime, expiry_error: ClientRefused
+        self, identity: P, not_after: datetime, expiry_error: ClientRejected
     ) -> AsyncIterator[None]:
-        """Lets the block run until `not_after` at most. Raises `expiry_error` then, or a refusal of `recheck`."""
+        """Tracks an RPC for the duration of the block, and aborts it if the caller's credentials become invalid.
+
+        Raises:
+            ClientRejected: `expiry_error` when `not_after` is reached, or the error from a failed `recheck`.
+        """
         remaining_s = (not_after - self._now()).total_seconds()
         call: _ActiveCall[P] | None = None
         try:
@@ -69,17 +76,17 @@ class ActiveCalls(Generic[P]):
                 self._calls.discard(call)
 
     def identities(self) -> list[P]:
-        """Returns the certificates or tokens of the callers, one for each active call."""
+        """Returns the caller identity of every active RPC."""
         return [call.identity for call in self._calls]
 
     def recheck(self, only: Callable[[P], bool] = lambda _: True) -> None:
-        """Rechecks the callers that `only` selects, in slices, and ends the calls of those that are rejected."""
+        """Schedules a background recheck of the callers that match `only`. RPCs of rejected callers are aborted."""
         self._scan.add(call for call in self._calls if only(call.identity))
 
     def _recheck_call(self, call: _ActiveCall[P]) -> None:
-        if call not in self._calls:  # It finished while it was queued.
+        if call not in self._calls:  # The RPC finished while its recheck was queued.
             return
         try:
             self._check(call.identity)
-        except ClientRefused as refusal:
+        except ClientRejected as refusal:
             call.end(refusal)

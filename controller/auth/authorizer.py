@@ -1,6 +1,6 @@
-"""Checks whether a caller may make a call. Denies by default, and limits lists to the domains the caller may see.
+"""Authorizes RPCs. Denies by default, and restricts list requests to the domains that the caller may read.
 
-The rules are in `controller.auth.methods`, the grants in `controller.auth.bindings`.
+Access rules are defined in `controller.auth.methods`, and grants in `controller.auth.bindings`.
 """
 
 from __future__ import annotations
@@ -13,38 +13,45 @@ from controller.auth.bindings import ROLE_BINDING, Grant, Grants, Principal, rea
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.roles import Role
-from controller.auth.scope import NOT_KNOWN, ScopeRule, domains_of, root_of, stated_domains
+from controller.auth.scope import (
+    UNKNOWN_DOMAIN,
+    ScopeRule,
+    affected_domains,
+    explicit_domains,
+    find_root_domain,
+)
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
 from federation.state.state import Applied, State
 
-#: How many domains the message of a denial names.
-MAX_DOMAINS_NAMED = 5
+#: Maximum number of domains or roles listed in an error message.
+MAX_LISTED_DOMAINS = 5
 
 
-#: Aspects whose facts decide who may do what, and where.
+#: The aspects that affect permissions.
 GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS, RETIREMENT})
 
-#: Maximum length of a domain id, in characters. Longer input is truncated to this in messages.
+#: Maximum length of a domain ID, in characters. Longer input is truncated in error messages.
 MAX_ID_LENGTH = 63
 
-#: What a controller's own certificate may call at its replicas, for `doctor`. Who has that key also has the log.
+#: Methods that `doctor` may call on a controller's replicas with the controller's own certificate. This exposes nothing
+#: new, because anyone with that key can already read the event log.
 OWN_METHODS = frozenset(
     f"/souverix.v1.ControllerService/{name}" for name in ("GetStatus", "ListPeers")
 )
 
-#: Tells whether a caller may read the data of a domain.
+#: A predicate that returns whether the caller may read a domain's data.
 DomainVisibility = Callable[[str], bool]
 
 
-def sees_all(domain: str) -> bool:
-    """The `DomainVisibility` of a reader that needs no role."""
+def is_always_visible(domain: str) -> bool:
+    """Returns True for every domain. This is the `DomainVisibility` of a reader that is exempt from RBAC."""
     return True
 
 
 class Authorizer:
-    """The authorizer of one controller. `admins` have the role fleet-admin by configuration."""
+    """Enforces RBAC for one controller. `admins` are the principals that the configuration makes fleet-admins."""
 
     def __init__(
         self, state: State, own_domain: str, admins: Iterable[str] = (), *, enforced: bool = False
@@ -53,7 +60,7 @@ class Authorizer:
         self._own_domain = own_domain
         self._admins = tuple(admins)
         self.enforced = enforced
-        #: Increases when permissions may have changed. Long-running calls are then checked again.
+        #: Incremented whenever permissions may have changed, so that long-running RPCs are authorized again.
         self.version = 0
         self._grants: Grants | None = None
 
@@ -66,43 +73,47 @@ class Authorizer:
             self.version += 1
 
     def admit(self, method: str, request: Any, caller: Caller) -> None:
-        """Lets a call pass, or raises `AccessDenied`.
+        """Raises `AccessDenied` unless the caller may make the request.
 
-        May change `request`: a list is limited to what the caller may see.
-
-        Callers without a certificate may open the streams for machines, which check the identity themselves.
+        A list request is modified in place to cover only the domains that the caller may read. Callers without a
+        certificate may open machine-only streams, whose handlers verify the identity themselves.
         """
         if not self.enforced or method.startswith(OPEN_SERVICES):
             return
         rule = METHODS.get(method)
         if rule is None:
-            message = f"the contract names no role for {method.lstrip('/')}: nobody may call it"
-            raise _denied(method, caller.principal, message)
+            message = (
+                f"{method.lstrip('/')} is denied for all callers because the API schema defines no access "
+                "rule for it"
+            )
+            raise _access_denied(method, caller.principal, message)
         if caller.principal.partition(":")[0] in rule.machines:
             return
-        own = (f"controller:{self._state.controller}", self._own_domain)
-        if method in OWN_METHODS and (caller.principal, caller.issued_by) == own:
+        own_identity = (f"controller:{self._state.controller}", self._own_domain)
+        if method in OWN_METHODS and (caller.principal, caller.issued_by) == own_identity:
             return
         if rule.machines and rule.role is Role.ANYBODY:
             if caller.issued_by:
                 kinds = " or ".join(sorted(rule.machines))
-                message = f"{caller.principal} is no {kinds}, which {method.lstrip('/')} is for"
-                raise _denied(method, caller.principal, message)
+                message = f"{method.lstrip('/')} can only be called by a {kinds}, not by {caller.principal}"
+                raise _access_denied(method, caller.principal, message)
             return
         principal = self.principal_of(caller)
-        within = forwarded_from(self._state, caller.via)
-        domains = domains_of(rule.scope, request, self._state, self._own_domain, within)
+        forwarding_domain = forwarded_from(self._state, caller.via)
+        domains = affected_domains(
+            rule.scope, request, self._state, self._own_domain, forwarding_domain
+        )
         if not domains and rule.scope is ScopeRule.LISTED:
             self._limit_to_visible(method, request, principal, rule.role)
             return
-        stated = stated_domains(rule.scope, request, self._own_domain)
+        stated = explicit_domains(rule.scope, request, self._own_domain)
         if denial := self.denial(method, rule.role, principal, domains, stated):
             raise denial
 
     def sees(self, caller: Caller) -> DomainVisibility:
-        """Returns a predicate that tells whether the caller may read a domain's data.
+        """Returns a predicate for whether the caller may read a domain's data.
 
-        A long-running call can keep the predicate: it follows changes of permissions.
+        The predicate always uses the current permissions, so a long-running RPC can retain it.
         """
 
         def sees(domain: str) -> bool:
@@ -111,14 +122,14 @@ class Authorizer:
         return sees
 
     def allows(self, role: Role, caller: Caller, domain: str) -> bool:
-        """Tells whether a caller has a role in a domain, or needs none."""
+        """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""
         return not self.enforced or self._covers(self.principal_of(caller), role, domain)
 
     def check_domain(self, method: str, caller: Caller, domain: str) -> None:
-        """Checks the permission again, once the domain of the named resource is known. Raises `AccessDenied`.
+        """Authorizes a request again once the domain of its resource is known. Raises `AccessDenied`.
 
-        Does nothing for a move: it is made in the domain above source and target, and `admit` has checked both of
-        these.
+        Moves are skipped. A move is written in a common ancestor of the source and target domains, and `authorize` has
+        already checked both of those.
         """
         rule = METHODS.get(method)
         if not self.enforced or rule is None or rule.scope is ScopeRule.NAME_AND_DOMAIN:
@@ -127,9 +138,9 @@ class Authorizer:
             raise denial
 
     def require(self, role: Role, action: str, caller: Caller, domain: str) -> None:
-        """Raises `AccessDenied` unless the caller has a role. `action` is a method, or a part of what it can do.
+        """Raises `AccessDenied` unless the caller has `role` in `domain`. The error reveals the domain's ID.
 
-        The refusal names the domain.
+        `action` is the method name, optionally followed by a description of the restricted operation.
         """
         if not self.enforced:
             return
@@ -138,7 +149,7 @@ class Authorizer:
             raise denial
 
     def topmost(self, role: Role, caller: Caller, domain: str) -> str:
-        """Returns the topmost domain on the path to `domain` in which the caller has a role; else `domain` itself."""
+        """Returns the highest ancestor of `domain` in which the caller has `role`, or `domain` if there is none."""
         path = self._state.authority.path_of(domain) or (domain,)
         if not self.enforced:
             return path[0]
@@ -155,60 +166,65 @@ class Authorizer:
         domains: Collection[str],
         stated: Collection[str],
     ) -> AccessDenied | None:
-        """Returns why a caller may not do something in these domains, or None if it may.
+        """Returns the error for a principal that is missing a required role, or None if access is allowed.
 
-        Without domains, the role in any domain is enough. For a domain that is not known here, the caller needs the
-        role in the controller's own domain; the service then reports that the domain is unknown.
+        The error reveals a domain only if the request mentions it or the caller may read it. A caller therefore cannot
+        distinguish a resource that it may not read from a resource that does not exist.
 
-        The refusal names a domain only if the caller has `stated` it or may read it. So it is the same for a foreign
-        resource and for one that does not exist.
+        Args:
+            action: The method or operation, for the error message.
+            role: The required role.
+            principal: The caller.
+            domains: The domains in which the role is required. If empty, any domain will do. An unknown domain requires
+                the role in this controller's domain, and the service then reports the domain as unknown.
+            stated: The domains that the request mentions explicitly.
         """
         if role is Role.ANYBODY:
             return None
-        missing = [
+        denied_domains = [
             domain for domain in sorted(domains) if not self._covers(principal, role, domain)
         ]
-        if not missing and (domains or self.grants().reach(principal, role)):
+        if not denied_domains and (domains or self.grants().reach(principal, role)):
             return None
-        detail = (
+        revealable_domains = (
             domain[:MAX_ID_LENGTH]
-            for domain in missing
-            if domain != NOT_KNOWN
+            for domain in denied_domains
+            if domain != UNKNOWN_DOMAIN
             and (domain in stated or self._covers(principal, Role.VIEWER, domain))
         )
-        domain = next(detail, "")
-        message = (
-            f"{action.lstrip('/')} {self._advice(role, principal, domain, is_anywhere=not missing)}"
-        )
-        denial = _denied(action, principal.principal, message, role, domain)
-        if missing and not domain:
-            denial.hidden_domain = missing[0]
+        domain = next(revealable_domains, "")
+        message = f"{action.lstrip('/')} {self._advice(role, principal, domain, is_anywhere=not denied_domains)}"
+        denial = _access_denied(action, principal.principal, message, role, domain)
+        if denied_domains and not domain:
+            denial.hidden_domain = denied_domains[0]
         return denial
 
     def _advice(self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool) -> str:
-        """Returns the missing role and the next step. `domain` is empty if the refusal names none."""
+        """Describes the missing role and how to obtain it. `domain` is empty if no domain is to be revealed."""
         where = (
-            f"over domain {domain}"
+            f"in domain {domain}"
             if domain
             else "somewhere"
             if is_anywhere
-            else "for what it names"
+            else "for the requested resource"
         )
-        needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._format_roles(principal)}"
+        requirement = (
+            f"requires the {role.label} role {where}, but {principal.principal} has "
+            f"{self._format_roles(principal)}"
+        )
         own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
-        surely_exists = domain in own_path or (
+        is_known_to_exist = domain in own_path or (
             domain and self._covers(principal, Role.VIEWER, domain)
         )
-        # A caller with a role elsewhere has more likely mistyped a name.
-        if not (is_anywhere or surely_exists) and self.grants().of(principal):
+        # A caller that has a role in another domain has probably mistyped the name.
+        if not (is_anywhere or is_known_to_exist) and self.grants().of(principal):
             return (
-                f"{needs}; it is not known to this controller, or not yours to see: check the name, or ask a "
-                "domain-admin there for the role"
+                f"{requirement}; the resource is unknown to this controller or you are not allowed to view "
+                "it: check the name, or ask a domain-admin to grant you the role"
             )
         return (
-            f"{needs}; somebody who is domain-admin there can give it: "
-            f"souverixctl create role-binding {domain or 'DOMAIN'} --role {role.label} "
-            f"--member {shlex.quote(principal.principal)}"
+            f"{requirement}; a domain-admin can grant the role with: souverixctl create role-binding "
+            f"{domain or 'DOMAIN'} --role {role.label} --member {shlex.quote(principal.principal)}"
         )
 
     def _covers(self, principal: Principal, role: Role, domain: str) -> bool:
@@ -216,7 +232,7 @@ class Authorizer:
         return self.grants().covers(principal, role, domain if is_known else self._own_domain)
 
     def principal_of(self, caller: Caller) -> Principal:
-        """Returns the caller's principal. Its grants are limited to the subtrees of its issuer and its forwarder."""
+        """Returns the caller's principal, confined to the subtrees of the issuing and forwarding domains."""
         bounds = [caller.issued_by] if caller.issued_by else []
         if caller.via:
             bounds.append(forwarded_from(self._state, caller.via))
@@ -225,7 +241,7 @@ class Authorizer:
     def grants(self) -> Grants:
         """Returns the current grants of all principals."""
         if self._grants is None:
-            root = root_of(self._state, self._own_domain)
+            root = find_root_domain(self._state, self._own_domain)
             configured = [(admin, Grant(Role.FLEET_ADMIN, root, "")) for admin in self._admins]
             self._grants = Grants(
                 [*configured, *read_bindings(self._state)], self._state.authority, root
@@ -235,39 +251,41 @@ class Authorizer:
     def _limit_to_visible(
         self, method: str, request: Any, principal: Principal, role: Role
     ) -> None:
-        """Limits a list of all domains to the domains that the caller may see."""
+        """Restricts a list request for all domains to the domains that the caller may read."""
         if denial := self.denial(method, role, principal, (), ()):
             raise denial
-        reach = self.grants().reach(principal, role)
-        root = root_of(self._state, self._own_domain)
-        if root in reach:
+        visible_roots = self.grants().reach(principal, role)
+        root = find_root_domain(self._state, self._own_domain)
+        if root in visible_roots:
             return
-        if len(reach) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
+        if len(visible_roots) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
             message = (
-                f"{principal.principal} may not see all domains at once; ask for a domain of: "
-                f"{_abbreviate(reach)}"
+                f"{principal.principal} is not allowed to list across all domains; specify one of "
+                f"these domains: {_abbreviate(visible_roots)}"
             )
-            raise _denied(method, principal.principal, message, role)
-        request.domain, request.include_subtree = reach[0], True
+            raise _access_denied(method, principal.principal, message, role)
+        request.domain, request.include_subtree = visible_roots[0], True
 
     def _format_roles(self, principal: Principal) -> str:
-        grants = sorted({f"{g.role.label} over {g.domain}" for g in self.grants().of(principal)})
+        grants = sorted(
+            {f"{grant.role.label} in {grant.domain}" for grant in self.grants().of(principal)}
+        )
         return _abbreviate(grants) or "no role"
 
 
 def _abbreviate(names: list[str]) -> str:
-    listed = ", ".join(names[:MAX_DOMAINS_NAMED])
+    listed = ", ".join(names[:MAX_LISTED_DOMAINS])
     return (
-        f"{listed} and {len(names) - MAX_DOMAINS_NAMED} more"
-        if len(names) > MAX_DOMAINS_NAMED
+        f"{listed} and {len(names) - MAX_LISTED_DOMAINS} more"
+        if len(names) > MAX_LISTED_DOMAINS
         else listed
     )
 
 
-def _denied(
+def _access_denied(
     action: str, principal: str, message: str, role: Role | None = None, domain: str = ""
 ) -> AccessDenied:
-    """Returns the refusal. `domain` is where the role is missing; empty: the caller has it nowhere."""
+    """Builds an `AccessDenied` error. `domain`, if given, is the domain in which the role is missing."""
     metadata = {"principal": principal, "method": action.partition(" ")[0].lstrip("/")}
     if role is not None:
         metadata["role"] = role.label

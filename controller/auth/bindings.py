@@ -1,11 +1,11 @@
-"""Works out who has which role in which domain, from bindings, configuration and certificates."""
+"""Computes each principal's roles per domain from role bindings, configuration and certificates."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from controller.auth.roles import BINDABLE, Role
+from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.resource import ResourceKind
 from federation.events import aspects
@@ -17,41 +17,41 @@ ROLE_BINDING = ResourceKind(access_pb2.RoleBinding, "bindings", aspects.ROLE_BIN
 
 
 class Grant(NamedTuple):
-    """A role in a domain and all domains below it."""
+    """A role in a domain and all its descendants."""
 
     role: Role
     domain: str
-    #: Resource name of the binding that grants the role. Empty: granted by the configuration.
+    #: Resource name of the role binding. Empty if the configuration grants the role.
     binding: str
 
 
 class Principal(NamedTuple):
-    """A caller's name and groups, and the limits of its grants."""
+    """A caller's name and groups, and the subtrees to which its grants are confined."""
 
     principal: str
-    #: Each grant is limited to the subtrees of these domains: that of the authority that issued the certificate, and
-    #: that of the controller that forwarded the call. Empty: no limit.
+    #: Grants apply only within the subtrees of these domains: the domain whose CA issued the certificate, and the
+    #: domain of the controller that forwarded the request. If empty, grants are not confined.
     bounds: tuple[str, ...] = ()
-    #: Groups of the caller. Bindings for them count as well.
+    #: The caller's groups. Their role bindings also apply to the caller.
     groups: tuple[str, ...] = ()
 
 
 def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
-    """Yields each member of each binding in force, with its grant."""
+    """Yields a (member, grant) pair for every member of every active role binding."""
     state = state_of(facts)
     for domain, subject in list(state.subjects_everywhere("bindings")):
         winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winner is None or not exists(facts, domain, subject):
             continue
         spec = winner.body()
-        if int(spec.role) not in BINDABLE:
+        if int(spec.role) not in BINDABLE_ROLES:
             continue
         for member in spec.members:
             yield member, Grant(Role(spec.role), domain, f"domains/{domain}/{subject}")
 
 
 class Grants:
-    """The grants of all principals at one time."""
+    """A snapshot of the grants of all principals."""
 
     def __init__(
         self, members: Iterable[tuple[str, Grant]], authority: AuthorityTable, root: str
@@ -65,12 +65,12 @@ class Grants:
     def of(self, principal: Principal) -> list[Grant]:
         """Returns a caller's grants, each narrowed to the caller's bounds. Omits grants outside the bounds."""
         grants = []
-        granted = (
-            g
+        member_grants = (
+            member_grant
             for member in (principal.principal, *principal.groups)
-            for g in self._by_member.get(member, ())
+            for member_grant in self._by_member.get(member, ())
         )
-        for grant in granted:
+        for grant in member_grants:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
             for bound in principal.bounds:
                 domain = self._intersect(domain, bound)
@@ -81,7 +81,7 @@ class Grants:
         return grants
 
     def reach(self, principal: Principal, role: Role) -> list[str]:
-        """Returns the topmost domains in which a caller has at least this role, sorted."""
+        """Returns the sorted roots of the subtrees in which the principal has `role` or a role that includes it."""
         domains = {grant.domain for grant in self.of(principal) if grant.role.includes(role)}
         return sorted(
             domain
@@ -92,14 +92,14 @@ class Grants:
         )
 
     def covers(self, principal: Principal, role: Role, domain: str) -> bool:
-        """Returns whether a caller has at least this role in a domain."""
+        """Returns whether the principal has `role`, or a role that includes it, in `domain`."""
         return any(
             grant.role.includes(role) and self._authority.is_within(domain, grant.domain)
             for grant in self.of(principal)
         )
 
-    def _intersect(self, one: str | None, other: str) -> str | None:
-        """Returns the top domain of the part that two subtrees have in common, or None if they have none."""
-        if one is None or self._authority.is_within(one, other):
-            return one
-        return other if self._authority.is_within(other, one) else None
+    def _intersect(self, first: str | None, second: str) -> str | None:
+        """Returns the root of the intersection of two subtrees, or None if they are disjoint."""
+        if first is None or self._authority.is_within(first, second):
+            return first
+        return second if self._authority.is_within(second, first) else None

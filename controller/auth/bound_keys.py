@@ -1,10 +1,10 @@
-"""Refuses the certificates of a node that are not for the key in its TPM."""
+"""Rejects node certificates that do not match the key in the node's TPM."""
 
 from __future__ import annotations
 
 import grpc
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import point_of, recorded_binding
 from controller.fleet.revocation.entries import Revocations
@@ -14,15 +14,18 @@ from souverix.trust.errors import Reason
 from souverix.trust.identity import Kind
 
 
-class KeyNotBound(ClientRefused):
-    """The certificate is valid, but its node has other keys now."""
+class KeyNotBound(ClientRejected):
+    """The certificate is valid, but does not match the node's current TPM binding."""
 
     def __init__(self, message: str) -> None:
         super().__init__(grpc.StatusCode.UNAUTHENTICATED, "KEY_NOT_BOUND", message)
 
 
 def check_bound_key(state: State, client: ClientIdentity) -> None:
-    """Raises `KeyNotBound`. A relay's certificate is checked too, because it can act as the node of its name."""
+    """Raises `KeyNotBound` if the client certificate does not match the node's TPM binding.
+
+    Relay certificates are checked too, because a relay can act as the node with the same name.
+    """
     node = client.identity.name
     if client.identity.kind not in (Kind.NODE, Kind.RELAY):
         return
@@ -33,20 +36,26 @@ def check_bound_key(state: State, client: ClientIdentity) -> None:
     if binding.endorsement_key:
         if key != binding.tls_key:
             raise KeyNotBound(
-                f"the keys of {node} are in TPM {binding.endorsement_key[:16]}, and this certificate is for another "
-                "key; if this is the right machine, enroll it by its TPM again"
+                f"node {node} is bound to TPM {binding.endorsement_key[:16]}, but the certificate is "
+                "for a different key; if this is the correct machine, re-enroll it with its TPM"
             )
-    # Certificates of a disk that was copied before the binding must not become valid again.
+    # Releasing the binding must not revive certificates on a disk that was cloned before the node was bound.
     elif key == binding.released_tls_key or client.began_s < binding.time.seconds:
         raise KeyNotBound(
-            f"the TPM of {node} was given up, and with it all earlier certificates; enroll the machine again"
+            f"the TPM binding of node {node} was released, which invalidated all its earlier "
+            "certificates; re-enroll the machine"
         )
 
 
 def check_tpm_client(state: State, revocations: Revocations, client: ClientIdentity) -> None:
-    """Raises `KeyNotBound`, or `ClientRefused` if another certificate from the node's TPM is revoked.
+    """Checks a client against its node's TPM binding and the revocations for that TPM.
 
-    Renewals keep the key, and the TPM can enroll again. So its holder has certificates that no revocation names.
+    Renewal keeps the key, and a TPM can re-enroll, so whoever has the TPM may own certificates that no revocation
+    lists. Revoking one certificate therefore invalidates all of them.
+
+    Raises:
+        KeyNotBound: If the certificate does not match the binding.
+        ClientRejected: If another certificate issued to the same TPM has been revoked.
     """
     check_bound_key(state, client)
     if client.identity.kind is not Kind.NODE:
@@ -56,9 +65,9 @@ def check_tpm_client(state: State, revocations: Revocations, client: ClientIdent
         return
     admit_ms = binding.admit_time.ToMilliseconds()
     if revocations.has_revoked_since(client.domain, client.principal, admit_ms):
-        raise ClientRefused(
+        raise ClientRejected(
             grpc.StatusCode.UNAUTHENTICATED,
             Reason.REVOKED.value,
-            f"a certificate of {client.principal} of domain {client.domain} was revoked, and with it all that its "
-            "TPM has",
+            f"a certificate of {client.principal} in domain {client.domain} was revoked, which "
+            "invalidates all certificates issued to its TPM",
         )

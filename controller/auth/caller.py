@@ -1,4 +1,4 @@
-"""The caller of a request, as handlers and the authorizer see it."""
+"""Caller information for request handlers and the authorizer."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from controller.fleet.audit.changes import cut
 from controller.fleet.audit.verbs import verb_in
 from souverix.v1 import audit_pb2
 
-#: Most characters of a caller's reason in an audit entry: as many as the fields for reasons take.
+#: Maximum length of a justification in an audit entry. Matches the limit of the API's `reason` fields.
 MAX_JUSTIFICATION_CHARS: Final = 1024
 
-#: What a client can declare itself to be. The ways of controllers are not among them.
+#: The audit origins that a client may declare. Origins reserved for controllers are excluded.
 CLIENTS: Final = {
     "api": audit_pb2.AUDIT_ORIGIN_API,
     "command-line": audit_pb2.AUDIT_ORIGIN_DECLARED_COMMAND_LINE,
@@ -23,30 +23,30 @@ CLIENTS: Final = {
 
 
 class Caller(NamedTuple):
-    """Who calls, and from where."""
+    """The identity, source address and metadata of an RPC's caller."""
 
     principal: str
     source: str
-    #: Seconds until the caller's deadline. None: no deadline.
+    #: Seconds until the RPC deadline, or None if there is no deadline.
     remaining_s: float | None = None
-    #: Controllers that forwarded the call, in order.
+    #: The controllers that forwarded the request, in order.
     via: tuple[str, ...] = ()
-    #: Domain whose authority issued the caller's certificate, or whose controller accepted the caller's token. The
-    #: caller has no permissions outside its subtree. Empty: neither was presented.
+    #: The domain whose CA issued the caller's certificate, or whose controller accepted the caller's token. The caller
+    #: has no permissions outside this domain's subtree. Empty for an unauthenticated caller.
     issued_by: str = ""
-    #: Groups named by the caller's token, such as "group:noc@corp".
+    #: The groups in the caller's token, such as "group:noc@corp".
     groups: tuple[str, ...] = ()
-    #: The trace that the call belongs to, as a W3C `traceparent`. Empty: none.
+    #: The request's W3C `traceparent`, if any.
     traceparent: str = ""
-    #: The reason in the call's metadata. Empty: none.
+    #: The justification from the request metadata, if any.
     justification: str = ""
-    #: One of `CLIENTS`. Anything else: not known.
+    #: A key of `CLIENTS`. Any other value is recorded as an unknown origin.
     client: str = "api"
 
     def audit_record(
         self, action: str, request: Any = None, **fields: Any
     ) -> audit_pb2.AuditRecord:
-        """Returns the record of an allowed action or method of this caller. `fields` are further ones of the record."""
+        """Builds the audit record for an allowed action by this caller. `fields` sets additional record fields."""
         record = audit_pb2.AuditRecord(
             principal=self.principal,
             action=action.lstrip("/"),
@@ -62,16 +62,18 @@ class Caller(NamedTuple):
             record.verb = verb
         reason = _reason_reader(request.__class__)(request)
         if reason or self.justification:
-            given = dict.fromkeys(filter(None, (self.justification, reason)))
-            record.justification = "; ".join(cut(each, MAX_JUSTIFICATION_CHARS) for each in given)
+            justifications = dict.fromkeys(filter(None, (self.justification, reason)))
+            record.justification = "; ".join(
+                cut(text, MAX_JUSTIFICATION_CHARS) for text in justifications
+            )
         return record
 
 
 @cache
 def _reason_reader(kind: Any) -> Callable[[Any], str]:
-    """Returns what reads the reason in a type of request: its own, or that of the resource which it creates."""
+    """Returns a function that extracts `spec.reason` or `reason` from requests of the given type."""
     fields = kind.DESCRIPTOR.fields_by_name if hasattr(kind, "DESCRIPTOR") else {}
     if "spec" in fields and "reason" in fields["spec"].message_type.fields_by_name:
         return attrgetter("spec.reason")
-    # The `reason` of a list is a filter.
+    # Only writes have a `request_id`. In a list request, `reason` is a filter.
     return attrgetter("reason") if "reason" in fields and "request_id" in fields else lambda _: ""

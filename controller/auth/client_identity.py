@@ -1,9 +1,9 @@
-"""Authenticates clients by their certificates.
+"""Authenticates clients by their mTLS certificates.
 
-TLS has already checked the chain up to the root. That does not show that the issuer may name members of this domain. So
-this module also requires that the certificate was issued by a known authority of the domain it names. The authorities
-are known from the log (`controller.fleet.trust`). Only for a domain of which the log has none, those in the own
-certificate chain count.
+The TLS handshake verifies the chain up to the root CA, but not that the issuer is entitled to issue certificates for
+the client's domain. This module therefore also requires the issuer to be a known CA of that domain. CAs are read from
+the event log (`controller.fleet.trust`). If the log has no CA for a domain, the CAs in this controller's own chain are
+used.
 
 Permissions are checked in `controller.auth.authorizer`.
 """
@@ -21,11 +21,11 @@ from typing import Any
 import grpc
 from cryptography import x509
 
-from controller.auth.active_calls import ActiveCalls, ClientRefused
+from controller.auth.active_calls import ActiveCalls, ClientRejected
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
-from controller.auth.key_proofs import is_proven, proofs_in
-from controller.auth.trust_bundle import trust_bundle_of
+from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
+from controller.auth.trust_bundle import build_trust_bundle
 from controller.config.moved import PastMove
 from controller.fleet.revocation.targets import Issued, issued_along
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
@@ -50,33 +50,35 @@ from souverix.trust.identity import Kind
 from souverix.trust.lineage import lineage_of
 from souverix.v1.trust_pb2 import TrustBundle
 
-#: Bound of the cache of checked certificates: more than the connections of any controller. The cache is cleared when it
-#: is full.
+#: Capacity of the verified certificate cache, which is cleared when full. Exceeds any controller's connection count.
 MAX_CACHED = 65_536
 
 #: Metadata key in which clients send OIDC tokens (RFC 6750).
 AUTHORIZATION = "authorization"
 
-#: gRPC's keys for the peer's certificate, in PEM, and for the transport security of a connection.
+#: gRPC auth context keys for the peer's PEM certificate and the connection's transport security.
 _LEAF = "x509_pem_cert"
 _SECURITY = "transport_security_type"
 
-#: Domain, kind and issuing key of a certificate. Only these decide which CA it is verified against.
+#: A certificate's domain, identity kind and issuer key, which together determine the CA that it is verified against.
 _IssuerKey = tuple[str, Kind, bytes]
 
 _IDENTITY: ContextVar[VerifiedIdentity | None] = ContextVar("identity", default=None)
 
 
 def current_identity() -> VerifiedIdentity | None:
-    """Returns the certificate or token of the current call's caller, or None without TLS."""
+    """Returns the verified identity of the current RPC's caller, or None without TLS."""
     return _IDENTITY.get()
 
 
 def current_client() -> ClientIdentity | None:
-    """Returns the call's client certificate, or None without TLS. Raises `ClientRefused` if it presents a token."""
+    """Returns the certificate identity of the current RPC's caller, or None without TLS.
+
+    Raises `ClientRejected` if the caller authenticated with a token.
+    """
     identity = _IDENTITY.get()
     if isinstance(identity, TokenIdentity):
-        raise ClientRefused(
+        raise ClientRejected(
             grpc.StatusCode.UNAUTHENTICATED,
             "CERTIFICATE_MISSING",
             f"{identity.principal} presented a token; machines must authenticate with certificates",
@@ -85,27 +87,27 @@ def current_client() -> ClientIdentity | None:
 
 
 def check_client(kind: Kind, name: str, domain: str) -> None:
-    """Raises `ClientRefused` unless the client certificate names this identity. Without TLS every caller passes."""
+    """Raises `ClientRejected` unless the client certificate matches the given identity. Does nothing without TLS."""
     client = current_client()
     if client is None:
         return
     identity = client.identity
     if (identity.kind, identity.name, identity.domain) != (kind, name, domain):
-        raise ClientRefused(
+        raise ClientRejected(
             grpc.StatusCode.PERMISSION_DENIED,
             "IDENTITY_MISMATCH",
-            f"the certificate is of {identity.principal} of domain {identity.domain}, and the caller says it is "
-            f"{kind}:{name} of domain {domain}",
+            f"the caller claims to be {kind}:{name} in domain {domain}, but its certificate was "
+            f"issued to {identity.principal} in domain {identity.domain}",
         )
 
 
-def is_secured(context: Any) -> bool:
-    """Returns whether a call came over TLS."""
+def uses_tls(context: Any) -> bool:
+    """Returns whether the RPC uses TLS."""
     return b"ssl" in context.auth_context().get(_SECURITY, ())
 
 
-def token_presented(context: Any) -> bool:
-    """Returns whether a call has an `authorization` header, whatever is in it."""
+def has_token(context: Any) -> bool:
+    """Returns whether the RPC has an `authorization` header, valid or not."""
     return any(key == AUTHORIZATION for key, _ in context.invocation_metadata() or ())
 
 
@@ -130,43 +132,46 @@ class CertificateAuthenticator:
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
         self._ca_chains: dict[_IssuerKey, tuple[Issued, ...]] = {}
         self._calls = ActiveCalls(now, self._check_again)
-        #: Further checks of a client, run each time the client is checked. Each raises `ClientRefused`.
+        #: Additional checks that run on every authentication and recheck. A check fails by raising `ClientRejected`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
-        #: Called for each client with a valid certificate that one of `checks` refused.
-        self.on_refusal: list[Callable[[ClientIdentity, ClientRefused], None]] = []
-        #: Called when CAs or revocations have changed. Active calls may still be waiting for their recheck.
+        #: Called when one of `checks` rejects a client that has a valid certificate.
+        self.on_refusal: list[Callable[[ClientIdentity, ClientRejected], None]] = []
+        #: Called after CAs or revocations change, possibly before all active RPCs have been rechecked.
         self.on_recheck: list[Callable[[], None]] = []
 
     def of_call(self, context: Any) -> ClientIdentity:
-        """Returns the client identity of a call. Raises `ClientRefused`."""
-        if token_presented(context):
-            raise ClientRefused(
+        """Authenticates an RPC by its client certificate. Raises `ClientRejected`."""
+        if has_token(context):
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_ACCEPTED",
                 "this listener accepts only certificates; send tokens to the controller's "
                 "listen.user_address",
             )
-        presented = context.auth_context().get(_LEAF)
-        if not presented:
-            raise ClientRefused(
+        peer_certificates = context.auth_context().get(_LEAF)
+        if not peer_certificates:
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "CERTIFICATE_MISSING",
                 "this listener requires a client certificate",
             )
-        client = self._of_leaf(presented[0])
+        client = self._of_leaf(peer_certificates[0])
         if client.identity.kind is Kind.CONTROLLER:
-            client = replace(client, key_proofs=proofs_in(context.invocation_metadata() or ()))
+            client = replace(client, key_proofs=extract_proofs(context.invocation_metadata() or ()))
         return self._run_checks(client)
 
     def of_certificate(self, leaf: bytes) -> ClientIdentity:
-        """Returns the identity in a PEM certificate, without proof of the private key. Raises `ClientRefused`."""
+        """Verifies a PEM certificate and returns its identity, without requiring proof of possession of the key.
+
+        Raises `ClientRejected`.
+        """
         if leaf in self._verified:
             return self._admit(leaf)
         try:
-            # Normalised, so that extra text in the PEM does not create further cache entries.
+            # Normalise the PEM, so that surrounding text cannot create additional cache entries.
             leaf = to_pem(parse_pem(leaf, limit=1))
         except CertificateRefused as error:
-            raise _refused(error) from error
+            raise _to_client_error(error) from error
         return self._admit(leaf)
 
     def _admit(self, leaf: bytes) -> ClientIdentity:
@@ -175,7 +180,7 @@ class CertificateAuthenticator:
     def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
         try:
             self._check(client)
-        except ClientRefused as refusal:
+        except ClientRejected as refusal:
             refusal.client = client
             for listener in self.on_refusal:
                 listener(client, refusal)
@@ -187,10 +192,10 @@ class CertificateAuthenticator:
         return self._now() > client.not_after
 
     def refusal_reason(self, client: ClientIdentity) -> str:
-        """Returns why a client that was accepted earlier would be refused now. Empty: it would be accepted."""
+        """Returns why a previously accepted client would now be rejected, or "" if it is still valid."""
         try:
             self._check_again(client)
-        except ClientRefused as refusal:
+        except ClientRejected as refusal:
             return str(refusal)
         return ""
 
@@ -201,7 +206,10 @@ class CertificateAuthenticator:
         return client
 
     def _check_again(self, client: ClientIdentity) -> None:
-        """Rechecks an accepted client. Its signature stays valid, so only one client per issuer is verified again."""
+        """Rechecks a previously accepted client.
+
+        Signatures cannot become invalid, so full verification is repeated for only one client per issuer.
+        """
         ca_chain = self._ca_chains.get(_issuer_key(client))
         if ca_chain is not None and client.leaf not in self._verified:
             chain = (client.issued_chain[0], *ca_chain)
@@ -215,20 +223,23 @@ class CertificateAuthenticator:
             if (
                 trust
                 and client.issuer_key in trust.withdrawn
-                and not is_proven(self._state, client)
+                and not has_valid_key_proof(self._state, client)
             ):
-                raise ClientRefused(
+                raise ClientRejected(
                     grpc.StatusCode.UNAUTHENTICATED,
                     Reason.WITHDRAWN.value,
-                    f"the authority of {client.domain} was stolen; until {client.principal} has the new one, only "
-                    "its sync link is accepted, and only with proof of its signing key",
+                    f"the CA of domain {client.domain} was compromised; until {client.principal} has "
+                    "the new CA, it may only open a sync link, and must prove possession of its "
+                    "signing key",
                 )
         for check in self.checks:
             check(client)
 
     def _check_not_retired(self, domain: str) -> None:
-        if why := why_retired(self._state, domain):
-            raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, why)
+        if message := why_retired(self._state, domain):
+            raise ClientRejected(
+                grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
+            )
 
     def of_presented(
         self,
@@ -236,13 +247,19 @@ class CertificateAuthenticator:
         recovery: timedelta = timedelta(0),
         withdrawn: x509.Certificate | None = None,
     ) -> ClientIdentity:
-        """Returns the client identity of a certificate that was sent in a request, not through TLS.
+        """Verifies a certificate that was sent in a request body instead of the TLS handshake.
 
-        Raises `ClientRefused`.
+        A machine from a domain that this controller served before a move is treated as a member of the current domain.
 
-        The certificate may have expired up to `recovery` ago. It may also become valid up to `recovery` from now,
-        because a clock ran ahead when it was issued. It may be of the authority `withdrawn`, if the caller has other
-        proof. A machine of a domain that this controller has served before counts as one of the present domain.
+        Args:
+            der: The certificate, in DER.
+            recovery: How far outside its validity period the certificate is still accepted. This applies at both ends,
+                because the issuer's clock may have been ahead.
+            withdrawn: A withdrawn CA to accept as the issuer. Pass it only if the client has given other proof of its
+                identity.
+
+        Raises:
+            ClientRejected: If the certificate is not accepted.
         """
         try:
             certificate = parse_der(der)
@@ -252,23 +269,23 @@ class CertificateAuthenticator:
             issuer = withdrawn or self.former_domains.issuer_of(certificate)
             client = self._client_of(certificate, to_pem([certificate]), at, issuer)
         except CertificateRefused as error:
-            raise _refused(error) from error
+            raise _to_client_error(error) from error
         return self._run_checks(self.former_domains.adopted(client))
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
             client = self._client_of(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRefused as error:
-            # A new site with the id of a retired one has another authority.
+            # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
                 domain = identity_of(parse_pem(leaf)[0]).domain
                 if domain in self._state.authority.retired:
-                    raise ClientRefused(
+                    raise ClientRejected(
                         grpc.StatusCode.UNAUTHENTICATED,
                         Reason.DOMAIN_RETIRED.value,
-                        f"domain {domain} is retired, and ids are never used again",
+                        f"domain {domain} is retired, and domain IDs cannot be reused",
                     ) from error
-            raise _refused(error) from error
+            raise _to_client_error(error) from error
         self._ca_chains[_issuer_key(client)] = client.issued_chain[1:]
         self._cache(client)
         return client
@@ -279,36 +296,40 @@ class CertificateAuthenticator:
         self._verified[client.leaf] = client
 
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
-        """Returns the authorities that may issue certificates for members of a domain."""
-        own = [c for c in self.credentials.current.authorities if identity_of(c).domain == domain]
+        """Returns the CAs that may issue certificates to members of a domain."""
+        local_cas = [
+            c for c in self.credentials.current.authorities if identity_of(c).domain == domain
+        ]
         trust = trust_of(self._state, domain)
         if trust is None:
-            return own
-        # While a rebuilt controller's log is refilled, the log still names the CA of the host that was replaced.
+            return local_cas
+        # While a rebuilt controller refills its log, the log still lists the CA of the replaced host.
         is_refilling = domain == self._own_domain and self._awaits_own_grant()
-        if is_refilling and own and trust.never_had(key_hash_of(own[0])):
-            return own
-        roots = trust.roots or [each for each in own if identity_of(each).is_root]
-        return [each for each in (*trust.certificates, *roots) if not trust.is_withdrawn(each)]
+        if is_refilling and local_cas and trust.never_had(key_hash_of(local_cas[0])):
+            return local_cas
+        roots = trust.roots or [ca for ca in local_cas if identity_of(ca).is_root]
+        return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
 
     def withdrawn_issuer(self, der: bytes) -> Withdrawn | None:
-        """Returns the withdrawn authority that has issued a certificate. None if none has, or it is no certificate."""
+        """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
             domain = identity_of(certificate).domain
             trust, former = trust_of(self._state, domain), self.former_domains.withdrawn(domain)
-            for each in former + (list(trust.withdrawn.values()) if trust is not None else []):
-                if issuer_among(certificate, [each.certificate]):
-                    return each
+            for withdrawn_ca in former + (
+                list(trust.withdrawn.values()) if trust is not None else []
+            ):
+                if issuer_among(certificate, [withdrawn_ca.certificate]):
+                    return withdrawn_ca
         return None
 
     def trust_bundle(self) -> TrustBundle | None:
-        """Returns what the holders of this domain's certificates should have. None if nothing was ever rotated."""
-        return trust_bundle_of(self._state, self.credentials.current)
+        """Returns the trust bundle for this domain's clients, or None if no CA has ever been rotated."""
+        return build_trust_bundle(self._state, self.credentials.current)
 
     def published_authorities(self, domain: str) -> list[x509.Certificate]:
-        """Returns the authorities of a domain that an authorised controller declared in the log."""
-        return published_authorities(self._state, domain)
+        """Returns the CAs that an authorised controller has published for a domain in the event log."""
+        return published_cas(self._state, domain)
 
     def _client_of(
         self,
@@ -317,7 +338,7 @@ class CertificateAuthenticator:
         at: datetime,
         withdrawn: x509.Certificate | None = None,
     ) -> ClientIdentity:
-        """Returns the identity of a certificate that is valid at `at`. Raises `CertificateRefused`."""
+        """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRefused`."""
         identity = identity_of(certificate)
         issuer = self._issuer_of(certificate, at, withdrawn)
         chain = (certificate, *self._authorities_above(issuer))
@@ -327,7 +348,7 @@ class CertificateAuthenticator:
             leaf,
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
-            # A withdrawn authority may be revoked as well. That must not stop its nodes from returning.
+            # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
             tuple(issued_along(chain))[: None if withdrawn is None else 1],
             lineage_of(certificate),
             key_hash_of(issuer),
@@ -336,28 +357,30 @@ class CertificateAuthenticator:
     def _issuer_of(
         self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
     ) -> x509.Certificate:
-        """Returns the accepted authority that has issued a certificate. Raises `CertificateRefused`."""
+        """Returns the trusted CA that issued a certificate. Raises `CertificateRefused`."""
         identity = identity_of(certificate)
-        accepted = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
+        trusted_cas = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
         record = self._state.authority.records.get(identity.domain)
         if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
-            # After a theft, a child needs its link to get the new authority. `_check` demands its signing key.
-            accepted += self.published_authorities(identity.domain)
+            # A child whose CA was compromised needs its sync link to receive the new CA. `_check` requires proof of its
+            # signing key in that case.
+            trusted_cas += self.published_authorities(identity.domain)
         try:
-            return check_issued(certificate, accepted, at)
+            return check_issued(certificate, trusted_cas, at)
         except CertificateRefused as error:
-            found = self.withdrawn_issuer(to_der(certificate))
-            if error.reason is not Reason.UNKNOWN_ISSUER or found is None:
+            withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
+            if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
-            why = "withdrawn" if found.stolen_ms is None else "stolen"
+            ca_status = "withdrawn" if withdrawn_ca.stolen_ms is None else "stolen"
             raise CertificateRefused(
                 Reason.WITHDRAWN,
-                f"the authority of {identity.domain} that issued the certificate of {identity.principal} was {why}; "
-                "a machine gets another by `souverix-node recover`, and a person from an administrator",
+                f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
+                f"{identity.domain}; run `souverix-node recover` on a machine, or ask an "
+                "administrator for a new user certificate",
             ) from error
 
     def chain_of(self, client: ClientIdentity) -> list[x509.Certificate]:
-        """Returns the client's certificate and the authorities up to the root, as far as they are known here."""
+        """Returns the client's certificate chain, up to the root or the last CA known to this controller."""
         leaf = parse_pem(client.leaf)[0]
         issuer = issuer_among(leaf, self.authorities_of(client.domain))
         return [leaf, *self._authorities_above(issuer)]
@@ -365,35 +388,35 @@ class CertificateAuthenticator:
     def _authorities_above(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
         if issuer is not None:
             yield issuer
-            # The own authorities are known even before the domain tree is.
+            # This controller's own CA chain is available even before the domain tree has been synced.
             yield from chain_above(self._state, issuer, self.credentials.current.authorities)
 
-    # Long-running calls.
+    # Long-running RPCs.
 
     def track(self, client: ClientIdentity) -> AbstractAsyncContextManager[None]:
-        """Lets the block run until the certificate expires. Raises `ClientRefused` then."""
+        """Returns a context manager that raises `ClientRejected` when the certificate expires or becomes invalid."""
         return self._calls.track(
             client,
             client.not_after,
-            ClientRefused(
+            ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.EXPIRED.value,
-                f"the certificate of {client.principal} ended at {client.not_after:%Y-%m-%dT%H:%M:%SZ}",
+                f"the certificate of {client.principal} expired at {client.not_after:%Y-%m-%dT%H:%M:%SZ}",
             ),
         )
 
     def active_clients(self) -> list[ClientIdentity]:
-        """Returns the client identities of the active calls, one for each call."""
+        """Returns the client identity of every active RPC."""
         return self._calls.identities()
 
     def recheck(self) -> None:
-        """Applies a change of the CAs: to new calls immediately, and to active calls in slices."""
+        """Applies a CA change. New RPCs are affected immediately, and active RPCs are rechecked in the background."""
         self._verified.clear()
         self._ca_chains.clear()
         self._recheck_calls()
 
     def note(self, applied: Applied) -> None:
-        """Rechecks the active calls that a commit may have invalidated."""
+        """Rechecks the active RPCs whose credentials a commit may have invalidated."""
         if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
         elif applied.of(REVOCATION, RETIREMENT):
@@ -411,18 +434,18 @@ def _issuer_key(client: ClientIdentity) -> _IssuerKey:
     return client.domain, client.identity.kind, client.issuer_key
 
 
-def _refused(error: CertificateRefused) -> ClientRefused:
-    return ClientRefused(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error))
+def _to_client_error(error: CertificateRefused) -> ClientRejected:
+    return ClientRejected(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error))
 
 
 def set_current_identity(identity: VerifiedIdentity) -> None:
-    """Sets the caller's certificate or token for the rest of the `serving` block."""
+    """Sets the caller's identity for the rest of the enclosing `identity_scope` block."""
     _IDENTITY.set(identity)
 
 
 @contextlib.contextmanager
-def serving(identity: VerifiedIdentity | None = None) -> Iterator[None]:
-    """Context of one call: `current_identity` returns the caller's certificate or token only within the block."""
+def identity_scope(identity: VerifiedIdentity | None = None) -> Iterator[None]:
+    """Scopes the value of `current_identity` to the block, which handles one RPC."""
     token = _IDENTITY.set(identity)
     try:
         yield
@@ -430,7 +453,7 @@ def serving(identity: VerifiedIdentity | None = None) -> Iterator[None]:
         _IDENTITY.reset(token)
 
 
-def published_authorities(state: State, domain: str) -> list[x509.Certificate]:
-    """Returns the authorities of a domain, as declared above it. Leaves out certificates that name another domain."""
+def published_cas(state: State, domain: str) -> list[x509.Certificate]:
+    """Returns the CAs published for a domain by its ancestors, excluding certificates for any other domain."""
     trust = trust_of(state, domain)
     return [] if trust is None else list(trust.certificates)

@@ -1,4 +1,4 @@
-"""The domains that this controller served before it moved. Their machines get certificates of the present one."""
+"""Recognises machines from the domains that this controller served before a move, so that they can migrate."""
 
 from __future__ import annotations
 
@@ -19,58 +19,71 @@ from souverix.trust.moves import MAX_NOTICES
 
 
 class FormerDomains:
-    """A successor keeps the key of its authority. So a former certificate counts for as long as that key does."""
+    """The trust state of the domains that this controller used to serve.
+
+    A successor domain keeps its predecessor's CA key, so old certificates remain valid for as long as that key does.
+    """
 
     def __init__(self, state: State, own_domain: str, moves: Sequence[PastMove]) -> None:
         self._state = state
         self._own_domain = own_domain
-        secured = [move for move in moves[-MAX_NOTICES:] if move.notice]
-        #: What tells the machines where they belong now, the oldest first.
-        self.notices = [MoveNotice.FromString(bytes.fromhex(move.notice)) for move in secured]
+        tls_moves = [move for move in moves[-MAX_NOTICES:] if move.notice]
+        #: The notices that redirect machines to their new domain, oldest first.
+        self.notices = [MoveNotice.FromString(bytes.fromhex(move.notice)) for move in tls_moves]
         self._trust = {
             move.source: DomainTrust.of(CertificateAuthority.FromString(bytes.fromhex(move.trust)))
-            for move in secured
+            for move in tls_moves
         }
 
     def issuer_of(self, certificate: x509.Certificate) -> x509.Certificate | None:
-        """Returns the former authority that has issued a machine's certificate, if its key is in force here.
+        """Returns the former domain's CA that issued a machine certificate, provided that its key is still active.
 
         Raises `CertificateRefused`.
         """
-        identity, own = identity_of(certificate), trust_of(self._state, self._own_domain)
-        former = self._trust.get(identity.domain)
-        if former is None or own is None or identity.kind not in (Kind.NODE, Kind.RELAY):
+        identity, current_trust = identity_of(certificate), trust_of(self._state, self._own_domain)
+        former_trust = self._trust.get(identity.domain)
+        if (
+            former_trust is None
+            or current_trust is None
+            or identity.kind not in (Kind.NODE, Kind.RELAY)
+        ):
             return None
-        keys = {key_hash_of(each) for each in own.certificates if not own.is_withdrawn(each)}
-        return issuer_among(certificate, [c for c in former.certificates if key_hash_of(c) in keys])
+        active_keys = {
+            key_hash_of(ca)
+            for ca in current_trust.certificates
+            if not current_trust.is_withdrawn(ca)
+        }
+        return issuer_among(
+            certificate, [c for c in former_trust.certificates if key_hash_of(c) in active_keys]
+        )
 
     def withdrawn(self, domain: str) -> list[Withdrawn]:
-        """Returns the authorities of a former domain whose keys were withdrawn, before or after its move."""
-        former = self._trust.get(domain)
-        if former is None:
+        """Returns a former domain's CAs whose keys were withdrawn, either before or after the move."""
+        former_trust = self._trust.get(domain)
+        if former_trust is None:
             return []
         by_key = self.withdrawn_keys()
         return [
-            *former.withdrawn.values(),
+            *former_trust.withdrawn.values(),
             *(
-                by_key[key]._replace(certificate=each)
-                for each in former.certificates
-                if (key := key_hash_of(each)) in by_key
+                by_key[key]._replace(certificate=ca)
+                for ca in former_trust.certificates
+                if (key := key_hash_of(ca)) in by_key
             ),
         ]
 
     def withdrawn_keys(self) -> dict[bytes, Withdrawn]:
-        """Returns what was withdrawn in the present domain and in the former ones, by the hash of its key."""
+        """Returns the withdrawn CAs of the current and former domains, by key hash."""
         trusts = filter(None, (*self._trust.values(), trust_of(self._state, self._own_domain)))
-        return {key: each for trust in trusts for key, each in trust.withdrawn.items()}
+        return {key: ca for trust in trusts for key, ca in trust.withdrawn.items()}
 
     def identities_of(self, identity: Identity) -> set[str]:
-        """Returns a machine's identity, with those that it had in the former domains."""
+        """Returns a machine's identities in the current and former domains."""
         former = self._trust if identity.domain == self._own_domain else ()
-        return {str(replace(identity, domain=each)) for each in (identity.domain, *former)}
+        return {str(replace(identity, domain=domain)) for domain in (identity.domain, *former)}
 
     def adopted(self, client: ClientIdentity) -> ClientIdentity:
-        """Returns a client of a former domain as one of the present domain, to which its revocations were copied."""
+        """Maps a client from a former domain into the current domain, which has a copy of the former revocations."""
         if client.domain not in self._trust:
             return client
         return replace(

@@ -1,4 +1,4 @@
-"""The identities that a certificate or a token proves."""
+"""Caller identities verified from a certificate or a token."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from souverix.trust.lineage import Lineage
 
 @dataclass(frozen=True, slots=True)
 class ClientIdentity:
-    """The identity that a certificate proves, and the certificate's validity."""
+    """The identity and validity period from a verified client certificate."""
 
     identity: Identity
     fingerprint: str
@@ -22,30 +22,30 @@ class ClientIdentity:
     leaf: bytes = field(repr=False)
     not_before: datetime
     not_after: datetime
-    #: The certificate and the authorities above it, without the root.
+    #: The certificate and its intermediate CAs, excluding the root.
     issued_chain: tuple[Issued, ...] = ()
-    #: The earlier certificates that this one was renewed from, as far as it names them.
+    #: The renewal history recorded in the certificate, if any.
     lineage: Lineage | None = None
     #: SHA-256 of the key that signed the certificate.
     issuer_key: bytes = b""
-    #: What a controller has sent with its call (`controller.auth.key_proofs`), unchecked.
+    #: Unverified signing key proofs from a controller's request metadata (`controller.auth.key_proofs`).
     key_proofs: tuple[bytes, ...] = field(default=(), repr=False)
-    #: Certificates name no groups.
+    #: Always empty, because only tokens carry groups.
     groups: ClassVar[tuple[str, ...]] = ()
 
     @property
     def renewed_from(self) -> tuple[bytes, ...]:
-        """SHA-256 of the certificates that this one was renewed from, the latest first."""
+        """The SHA-256 digests of this certificate's predecessors, newest first."""
         return self.lineage.renewed_from if self.lineage is not None else ()
 
     @property
     def issue_time(self) -> datetime:
-        """When this certificate was issued. It is valid from an earlier time."""
+        """When the certificate was issued. This is later than `not_before`, which is backdated."""
         return (self.lineage.life_began if self.lineage else self.not_before) + BACKDATED
 
     @property
     def began_s(self) -> int:
-        """When the first certificate of this line of renewals was issued, in seconds since the epoch."""
+        """When the first certificate in the renewal lineage was issued, in seconds since the epoch."""
         first = self.lineage.began if self.lineage is not None else self.not_before
         return int((first + BACKDATED).timestamp())
 
@@ -56,13 +56,13 @@ class ClientIdentity:
 
     @property
     def domain(self) -> str:
-        """Domain whose authority issued the certificate. The client has no permissions outside its subtree."""
+        """The domain whose CA issued the certificate. The client has no permissions outside its subtree."""
         return self.identity.domain
 
 
 @dataclass(frozen=True, slots=True)
 class TokenIdentity:
-    """The identity that an OIDC token proves."""
+    """The identity from a verified OIDC token."""
 
     #: For example `oidc:alice@corp`.
     principal: str
@@ -75,5 +75,5 @@ class TokenIdentity:
     token: str = field(repr=False)
 
 
-#: What authenticates a caller.
+#: The identity of an authenticated caller.
 VerifiedIdentity = ClientIdentity | TokenIdentity

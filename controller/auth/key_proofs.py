@@ -1,6 +1,7 @@
-"""How a child proves that it is the real one while its authority is stolen: its signing key signs its certificate.
+"""Signing key proofs, which authenticate a child controller whose CA has been compromised.
 
-TLS shows that the caller has the key of that certificate. So a proof is of no use on anybody else's connection.
+The child signs the fingerprint of its TLS certificate with its event signing key. The TLS handshake proves possession
+of the certificate's key, so an attacker cannot replay the proof with a different certificate.
 """
 
 from __future__ import annotations
@@ -13,33 +14,33 @@ from federation.events.chain import Signer
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import State
 
-#: The metadata with a proof: the signature, then the id of its key.
+#: The metadata key for a proof. The value is the signature followed by the key ID.
 METADATA_KEY = "souverix-key-proof-bin"
 
-#: Most proofs of one call. The parent may not have heard of the child's last changes of key, so earlier keys sign too.
+#: Maximum number of proofs per RPC. Older keys sign too, because the parent may have missed recent key rotations.
 MAX_PROOFS = 8
 
 _LABEL = b"souverix child certificate 1\0"
 _SIGNATURE_BYTES = 64
 
-#: A key that may sign for this incarnation is neither replaced nor revoked.
+#: The highest incarnation. A key that is valid for it has been neither replaced nor revoked.
 _LAST_INCARNATION = 2**32 - 1
 
 
-def proofs_of(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
-    """Returns the metadata of a call with the certificate of that fingerprint. The newest key is the last."""
+def create_proofs(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
+    """Signs a certificate fingerprint and returns the proofs as gRPC metadata. `signers` is ordered oldest first."""
     message = _LABEL + bytes.fromhex(fingerprint)
-    latest = list({each.key_id: each for each in signers}.values())[-MAX_PROOFS:]
-    return [(METADATA_KEY, each.sign(message) + each.key_id.encode()) for each in latest]
+    latest = list({signer.key_id: signer for signer in signers}.values())[-MAX_PROOFS:]
+    return [(METADATA_KEY, signer.sign(message) + signer.key_id.encode()) for signer in latest]
 
 
-def proofs_in(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
-    """Returns the proofs of a call, unchecked."""
+def extract_proofs(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
+    """Returns the proofs in the request metadata, without verifying them."""
     return tuple(value for key, value in metadata if key == METADATA_KEY)[:MAX_PROOFS]
 
 
-def is_proven(state: State, client: ClientIdentity) -> bool:
-    """Tells whether the signing key that is in force for a controller has signed its certificate."""
+def has_valid_key_proof(state: State, client: ClientIdentity) -> bool:
+    """Returns whether a controller has signed its certificate with its active signing key."""
     controller, keys = client.identity.name, state.keys
     stream = StreamId(client.domain, Origin(controller, _LAST_INCARNATION), Lane.CONTROL)
     message = _LABEL + bytes.fromhex(client.fingerprint)

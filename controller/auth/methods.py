@@ -1,4 +1,4 @@
-"""The access rule of each method, read from the method's options in the contract (`souverix/v1/options.proto`)."""
+"""Per-method access rules, read from the method options in the API schema (`souverix/v1/options.proto`)."""
 
 from __future__ import annotations
 
@@ -12,88 +12,91 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from controller.auth.roles import Role
-from controller.auth.scope import ScopeRule, scope_rule_of
+from controller.auth.scope import ScopeRule, infer_scope_rule
 from souverix import agent, internal, v1
 from souverix.formatting import enum_name
 from souverix.v1 import options_pb2
 
-#: The generated modules of the contract, with and without services.
-CONTRACT: Final = tuple(
+#: All generated protobuf modules of the API, including modules without services.
+API_MODULES: Final = tuple(
     importlib.import_module(module.name)
     for package in (agent, internal, v1)
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     if module.name.endswith("_pb2")
 )
 
-#: gRPC's own services. They reveal nothing about the federation.
+#: Standard gRPC services that require no role, because they reveal nothing about the federation.
 OPEN_SERVICES: Final = (
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1alpha.ServerReflection/",
 )
 
-#: The only method whose callers need no known CA. Its request carries its own proof, and gives the caller nothing.
+#: The only method that accepts callers from an unknown CA. The request carries its own proof, and a successful call
+#: gives the caller no access.
 PRESENT_GRANT: Final = "/souverix.internal.v1.SyncService/PresentGrant"
 
 
-class Rule(NamedTuple):
-    """Who may call a method."""
+class AccessRule(NamedTuple):
+    """Specifies who may call a method."""
 
-    #: The least role. For methods that only machines or everybody may call: `ANYBODY`.
+    #: The minimum role, or `ANYBODY` for unrestricted and machine-only methods.
     role: Role
-    #: Where the caller needs the role.
+    #: Selects the domains in which the role is required.
     scope: ScopeRule
     #: Kinds of machines, such as "node", that need no role. The service checks their identity.
     machines: frozenset[str] = frozenset()
 
 
-#: The method of each request, by the request's type. The contract has one request type for each method.
-_BY_REQUEST: Final = {
+#: Maps each request type to its method. Every method has its own request type.
+_METHODS_BY_REQUEST_TYPE: Final = {
     method.input_type.full_name: method
-    for module in CONTRACT
+    for module in API_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
 
 
-def _name_of(method: MethodDescriptor) -> str:
+def _full_method_name(method: MethodDescriptor) -> str:
     return f"/{method.containing_service.full_name}/{method.name}"
 
 
-def _rule_of(method: MethodDescriptor) -> Rule | None:
+def _read_access_rule(method: MethodDescriptor) -> AccessRule | None:
     options: Any = method.GetOptions().Extensions
     callers = {
-        enum_name(options_pb2.Caller.DESCRIPTOR, each).lower()
-        for each in options[options_pb2.callers]
+        enum_name(options_pb2.Caller.DESCRIPTOR, caller).lower()
+        for caller in options[options_pb2.callers]
     }
     if callers == {"anybody"}:
-        return Rule(Role.ANYBODY, ScopeRule.ANYWHERE)
+        return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE)
     role = Role(options[options_pb2.role])
     if role:
-        return Rule(role, scope_rule_of(method, options[options_pb2.scope]), frozenset(callers))
-    return Rule(Role.ANYBODY, ScopeRule.ANYWHERE, frozenset(callers)) if callers else None
+        return AccessRule(
+            role, infer_scope_rule(method, options[options_pb2.scope]), frozenset(callers)
+        )
+    return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE, frozenset(callers)) if callers else None
 
 
-#: The rule of each method, by its full name, such as "/souverix.v1.NodeService/GetNode". Other methods are denied.
+#: Access rules by full method name, such as "/souverix.v1.NodeService/GetNode". Unlisted methods are denied.
 METHODS: Final = {
-    _name_of(method): rule
-    for method in _BY_REQUEST.values()
-    if (rule := _rule_of(method)) is not None
+    _full_method_name(method): rule
+    for method in _METHODS_BY_REQUEST_TYPE.values()
+    if (rule := _read_access_rule(method)) is not None
 }
 
-#: The full names of the methods that the contract declares free of side effects.
+#: The full names of the methods that the API schema marks as free of side effects.
 READ_METHODS: Final = frozenset(
-    _name_of(method)
-    for method in _BY_REQUEST.values()
+    _full_method_name(method)
+    for method in _METHODS_BY_REQUEST_TYPE.values()
     if method.GetOptions().idempotency_level == MethodOptions.NO_SIDE_EFFECTS
 )
 
 
-def method_of(request: Message) -> str:
-    """Returns the full name of the method that takes this request."""
-    return _name_of(_BY_REQUEST[request.DESCRIPTOR.full_name])
+def method_for_request(request: Message) -> str:
+    """Returns the full name of the method that accepts this request type."""
+    return _full_method_name(_METHODS_BY_REQUEST_TYPE[request.DESCRIPTOR.full_name])
 
 
-def response_to(request: Message, **fields: Any) -> Any:
-    """Returns a new response of the method that takes this request."""
-    method = _BY_REQUEST[request.DESCRIPTOR.full_name]
+def create_response(request: Message, **fields: Any) -> Any:
+    """Creates a response message of the type that corresponds to `request`."""
+    method = _METHODS_BY_REQUEST_TYPE[request.DESCRIPTOR.full_name]
     return message_factory.GetMessageClass(method.output_type)(**fields)

@@ -1,4 +1,5 @@
-"""Authenticates people by tokens of an OpenID provider. `souverix.trust.tokens` validates the tokens.
+"""Authenticates users by OIDC token. Token validation is implemented in `souverix.trust.tokens`.
+
 Permissions are checked in `controller.auth.authorizer`.
 """
 
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 import grpc
 
-from controller.auth.active_calls import ActiveCalls, ClientRefused
+from controller.auth.active_calls import ActiveCalls, ClientRejected
 from controller.auth.client_identity import AUTHORIZATION
 from controller.auth.identities import TokenIdentity
 from controller.auth.provider_keys import FetchedKeys
@@ -25,16 +26,16 @@ from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_
 
 _log = logging.getLogger(__name__)
 
-#: Bound of the cache of validated tokens: more than the users of any controller. The cache is cleared when it is full.
+#: Capacity of the validated token cache, which is cleared when full. Exceeds any controller's user count.
 MAX_CACHED: Final = 4096
 
-#: Seconds between checks of the key file. Tokens of a removed key are refused within this time.
+#: Interval between checks of the key file. Tokens signed with a removed key are rejected within this time.
 RELOAD_INTERVAL_S: Final = 1.0
 
-#: When a caller should repeat its call while the keys are fetched, in milliseconds. A near provider answers sooner.
+#: The retry delay suggested to callers while keys are being fetched. A nearby provider responds within this time.
 FETCH_RETRY_MS: Final = 500
 
-#: For how long a token with an unknown key is reported.
+#: How long a token signed with an unknown key continues to be reported to the attention queue.
 UNKNOWN_KEY_NOTICE: Final = timedelta(minutes=15)
 
 _SCHEME: Final = "bearer "
@@ -54,44 +55,44 @@ class OidcAuthenticator:
         self._rules = rules
         self._domain = domain
         self._now = now
-        #: Keyed by the token's digest, so this cache holds no usable tokens. Tokens themselves are held only during
-        #: their calls.
+        #: Keyed by token digest, so that the cache contains no usable tokens. A token is retained only during its RPC.
         self._verified: dict[bytes, Person] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(
             now, lambda identity: self.of_token(identity.token)
         )
         self._logged_problem = ""
-        #: When a token last named an unknown key; None if the keys have changed since.
+        #: When a token with an unknown key was last seen. Reset to None when the keys change.
         self._unknown_key_at: datetime | None = None
 
     def signals(self) -> Iterator[ProviderKeysSignal]:
-        """Yields the state of the keys for the attention queue."""
-        keys, at = self._keys, self._unknown_key_at
+        """Yields the status of the provider's signing keys for the attention queue."""
+        keys, unknown_key_at = self._keys, self._unknown_key_at
         is_fetched = isinstance(keys, FetchedKeys)
         yield ProviderKeysSignal(
             is_fetched,
             keys.problem if isinstance(keys, FetchedKeys) else self._logged_problem,
-            refuses=not keys.current or (at is not None and self._now() - at < UNKNOWN_KEY_NOTICE),
+            refuses=not keys.current
+            or (unknown_key_at is not None and self._now() - unknown_key_at < UNKNOWN_KEY_NOTICE),
         )
 
     def of_call(self, context: Any) -> TokenIdentity:
-        """Returns the identity in the token of a call. Raises `ClientRefused`."""
-        return self.of_token(presented_token(context))
+        """Authenticates an RPC by its bearer token. Raises `ClientRejected`."""
+        return self.of_token(extract_bearer_token(context))
 
     def track(self, identity: TokenIdentity) -> AbstractAsyncContextManager[None]:
-        """Lets the block run until the token expires. Raises `ClientRefused` then."""
+        """Returns a context manager that raises `ClientRejected` when the token expires or becomes invalid."""
         return self._calls.track(
             identity,
             identity.not_after,
-            ClientRefused(
+            ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.EXPIRED.value,
-                f"the token of {identity.principal} expired during the call; get a new one",
+                f"the token for {identity.principal} expired during the request; obtain a new token",
             ),
         )
 
     async def run(self) -> None:
-        """Follows the provider's keys until cancelled, and ends calls with tokens of removed keys."""
+        """Keeps the provider's keys up to date until cancelled, and aborts RPCs whose token key was removed."""
         self._log_skipped_keys()
         async with asyncio.TaskGroup() as tasks:
             if isinstance(self._keys, FetchedKeys):
@@ -117,16 +118,16 @@ class OidcAuthenticator:
             self._unknown_key_at = None
 
     def of_token(self, token: str) -> TokenIdentity:
-        """Returns the identity in a token. Raises `ClientRefused`."""
+        """Validates a token and returns its identity. Raises `ClientRejected`."""
         digest = hashlib.sha256(token.encode()).digest()
-        person = self._verified.get(digest)
-        if person is None or self._now() > person.not_after:
-            person = self._verify(token)
+        user = self._verified.get(digest)
+        if user is None or self._now() > user.not_after:
+            user = self._verify(token)
             if len(self._verified) >= MAX_CACHED:
                 self._verified.clear()
-            self._verified[digest] = person
+            self._verified[digest] = user
         return TokenIdentity(
-            person.principal, person.groups, person.issuer, person.not_after, self._domain, token
+            user.principal, user.groups, user.issuer, user.not_after, self._domain, token
         )
 
     def _verify(self, token: str) -> Person:
@@ -136,13 +137,14 @@ class OidcAuthenticator:
             if error.reason is TokenReason.UNKNOWN_KEY:
                 self._unknown_key_at = self._now()
                 if isinstance(self._keys, FetchedKeys) and self._keys.fetch_soon():
-                    raise ClientRefused(
+                    raise ClientRejected(
                         grpc.StatusCode.UNAVAILABLE,
                         "TOKEN_KEY_PENDING",
-                        "the token's key is not known yet; the controller asks the provider for it",
+                        "the token is signed with an unknown key; retry after the controller has "
+                        "fetched the OIDC provider's current keys",
                         retry_after_ms=FETCH_RETRY_MS,
                     ) from error
-            raise ClientRefused(
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
 
@@ -151,20 +153,20 @@ class OidcAuthenticator:
             _log.warning("skipping an unusable OIDC signing key", extra={"reason": reason})
 
 
-def presented_token(context: Any) -> str:
-    """Returns the token of a call. Raises `ClientRefused` if there is not exactly one."""
-    presented = [v for key, v in context.invocation_metadata() or () if key == AUTHORIZATION]
-    if not presented:
-        raise ClientRefused(
+def extract_bearer_token(context: Any) -> str:
+    """Returns the RPC's bearer token. Raises `ClientRejected` unless there is exactly one."""
+    headers = [value for key, value in context.invocation_metadata() or () if key == AUTHORIZATION]
+    if not headers:
+        raise ClientRejected(
             grpc.StatusCode.UNAUTHENTICATED,
             "TOKEN_MISSING",
-            "this listener requires a token: souverixctl --token-file FILE",
+            "this listener requires a bearer token; with souverixctl, pass --token-file FILE",
         )
-    text = presented[0] if isinstance(presented[0], str) else presented[0].decode(errors="replace")
-    if len(presented) > 1 or not text.isascii() or text[: len(_SCHEME)].lower() != _SCHEME:
-        raise ClientRefused(
+    text = headers[0] if isinstance(headers[0], str) else headers[0].decode(errors="replace")
+    if len(headers) > 1 or not text.isascii() or text[: len(_SCHEME)].lower() != _SCHEME:
+        raise ClientRejected(
             grpc.StatusCode.UNAUTHENTICATED,
             TokenReason.MALFORMED.value,
-            f"the metadata {AUTHORIZATION} is not one entry of the form Bearer TOKEN",
+            f"invalid {AUTHORIZATION} header: expected exactly one value of the form `Bearer TOKEN`",
         )
     return text[len(_SCHEME) :].strip()

@@ -1,6 +1,6 @@
-"""Authenticates people at the listener where they need no certificate of their own for the connection.
+"""Authenticates requests on the user listener, which uses bearer tokens instead of mTLS.
 
-They present a token: either from an OpenID provider, or signed with the key of their certificate.
+A token is either issued by an OIDC provider or signed with the private key of the user's certificate.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from typing import Any
 
 import grpc
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
-from controller.auth.oidc import OidcAuthenticator, presented_token
+from controller.auth.oidc import OidcAuthenticator, extract_bearer_token
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificate_tokens import certificate_in, verify_signed
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
 from souverix.trust.identity import Kind
 
 
-class PeopleAuthenticator:
-    """Authenticates the people who call one replica. Without `oidc`, no provider's tokens are accepted."""
+class UserAuthenticator:
+    """Authenticates a replica's users by token. OIDC tokens are rejected if `oidc` is None."""
 
     def __init__(
         self,
@@ -39,21 +39,21 @@ class PeopleAuthenticator:
         self._now = now
 
     def of_call(self, context: Any) -> VerifiedIdentity:
-        """Returns the identity in the token of a call. Raises `ClientRefused`."""
-        token = presented_token(context)
+        """Authenticates an RPC by its bearer token. Raises `ClientRejected`."""
+        token = extract_bearer_token(context)
         certificate = certificate_in(token)
         if certificate is not None:
             return self._of_signed(token, certificate)
         if self._oidc is None:
-            raise ClientRefused(
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.ISSUER.value,
-                "no provider's tokens are accepted here: [access.oidc] is not configured",
+                "this controller does not accept OIDC tokens: [access.oidc] is not configured",
             )
         return self._oidc.of_token(token)
 
     def track(self, identity: Any) -> AbstractAsyncContextManager[None]:
-        """Lets the block run while the caller's token is accepted. Raises `ClientRefused` then."""
+        """Returns a context manager that raises `ClientRejected` when the token expires or becomes invalid."""
         if self._oidc is not None and isinstance(identity, TokenIdentity):
             return self._oidc.track(identity)
         return self._certificates.track(identity)
@@ -62,14 +62,14 @@ class PeopleAuthenticator:
         try:
             not_after = verify_signed(token, certificate, self._domain, self._now())
         except (TokenRefused, CertificateRefused) as error:
-            raise ClientRefused(
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
         client = self._certificates.of_presented(certificate)
         if client.identity.kind is not Kind.USER:
-            raise ClientRefused(
+            raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.IDENTITY_MISSING.value,
-                f"the token is of {client.principal}, and only users may present tokens",
+                f"the token belongs to {client.principal}, but only users may authenticate with tokens",
             )
         return replace(client, not_after=min(client.not_after, not_after))

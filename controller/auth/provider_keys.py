@@ -1,4 +1,4 @@
-"""Fetches the public keys of an OpenID provider (OpenID Connect Discovery 1.0), and keeps them for a cut-off site."""
+"""Fetches an OIDC provider's signing keys (OpenID Connect Discovery 1.0) and caches them on disk for offline use."""
 
 from __future__ import annotations
 
@@ -20,37 +20,41 @@ from souverix.trust.tokens import MAX_ERROR_CHARS, MAX_KEYS_BYTES, TokenKeys, pa
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between two fetches. Tokens of a key that the provider has withdrawn are refused within this time.
+#: Interval between fetches. Tokens signed with a key that the provider has removed are rejected within this time.
 FETCH_INTERVAL_S = 600.0
 
-#: Seconds until the next fetch after a failure.
+#: Delay before a failed fetch is retried.
 RETRY_S = 60.0
 
-#: Least time between two fetches, in seconds. Anybody can cause one, with a token that names an unknown key.
+#: Minimum interval between fetches. Any client can trigger a fetch by sending a token with an unknown key ID.
 MIN_PAUSE_S = 10.0
 
-#: Time limit for both requests of a fetch, in seconds.
+#: Total timeout for fetching the discovery document and the key set.
 TIMEOUT_S = 30.0
 
 MAX_PORT = 65535
 
 
 class _FetchFailed(Exception):
-    """The provider's answer cannot be used."""
+    """The provider returned an unusable response."""
 
 
 class FetchedKeys:
-    """The keys of one provider. `ca` is a file with its roots; empty: the host's. Raises `OSError` about that."""
+    """The signing keys of one OIDC provider.
+
+    `ca` is the path of the CA bundle that verifies the provider, or empty to use the system trust store. The
+    constructor raises `OSError` if the bundle cannot be loaded.
+    """
 
     def __init__(self, issuer: str, ca: str, data_dir: Path) -> None:
         self._issuer = issuer
         self._tls = ssl.create_default_context(cafile=ca or None)
-        # The keys of an earlier provider must not count for this one.
+        # The file name depends on the issuer, so that a previously configured provider's keys are never trusted.
         self.path = data_dir / f"oidc-keys-{hashlib.sha256(issuer.encode()).hexdigest()[:16]}.json"
         self.current = TokenKeys({})
         with suppress(FilesUnusable):
             self.current = read_keys(self.path)
-        #: Why the last fetch failed. Empty: it did not.
+        #: The error from the last fetch. Empty if it succeeded.
         self.problem = ""
         self._is_stored = bool(self.current)
         self._reported = self.current
@@ -63,12 +67,12 @@ class FetchedKeys:
         return before is not self.current
 
     def fetch_soon(self) -> bool:
-        """Asks for a fetch. Returns whether one runs now, and is likely to succeed."""
+        """Requests a fetch. Returns whether the fetch can run immediately and is likely to succeed."""
         self._wanted.set()
         return not (self._is_pausing or self.problem)
 
     async def run(self) -> None:
-        """Fetches the keys again and again, until cancelled."""
+        """Fetches the keys periodically until cancelled."""
         while True:
             await self._update()
             self._wanted.clear()
@@ -80,7 +84,7 @@ class FetchedKeys:
                 await asyncio.wait_for(self._wanted.wait(), due_s - time.monotonic())
 
     async def _update(self) -> None:
-        import httpx  # Not at the top: it is slow to load, and most controllers have no provider.
+        import httpx  # Imported lazily: slow to load, and most controllers do not use OIDC.
 
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -99,7 +103,7 @@ class FetchedKeys:
             OSError,
             ValueError,
         ) as error:
-            problem = str(error)[:MAX_ERROR_CHARS] or "the provider does not answer"
+            problem = str(error)[:MAX_ERROR_CHARS] or "the OIDC provider did not respond"
             if problem != self.problem:
                 _log.error("failed to fetch the OIDC signing keys", extra={"error": problem})
             self.problem = problem
@@ -112,29 +116,31 @@ class FetchedKeys:
             document = json.loads(await _get(url, self._tls))
             issuer, keys_url = document["issuer"], str(document["jwks_uri"])
         except (ValueError, RecursionError, LookupError, TypeError) as error:
-            raise _FetchFailed(f"{url} is no discovery document") from error
+            raise _FetchFailed(f"{url} did not return a valid OIDC discovery document") from error
         if issuer != self._issuer:
-            raise _FetchFailed(f"the provider calls itself {issuer!r:.200}")
+            raise _FetchFailed(
+                f"issuer {issuer!r:.200} in the discovery document does not match access.oidc.issuer"
+            )
         if not is_private_url(keys_url):
-            raise _FetchFailed(f"the provider has its keys at {keys_url!r:.200}, without TLS")
+            raise _FetchFailed(f"the provider's jwks_uri {keys_url!r:.200} does not use TLS")
         return await _get(keys_url, self._tls)
 
 
 async def _get(url: str, tls: ssl.SSLContext) -> bytes:
-    """Returns a body of bounded size. Follows no redirect, and unpacks nothing."""
+    """Downloads up to `MAX_KEYS_BYTES` from `url`, without following redirects or decompressing the body."""
     import httpx
 
-    if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx passes it on to the socket.
-        raise _FetchFailed(f"{url!r:.200} has no valid port")
+    if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx does not check the range.
+        raise _FetchFailed(f"URL {url!r:.200} has an invalid port")
     async with (
         httpx.AsyncClient(verify=tls, timeout=TIMEOUT_S, **httpx_options(url, os.environ)) as http,
         http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response,
     ):
         if not response.is_success:
-            raise _FetchFailed(f"{url} answers {response.status_code}")
+            raise _FetchFailed(f"{url} returned HTTP status {response.status_code}")
         body = b""
-        async for piece in response.aiter_raw():
-            body += piece
+        async for chunk in response.aiter_raw():
+            body += chunk
             if len(body) > MAX_KEYS_BYTES:
-                raise _FetchFailed(f"{url} answers with more than {MAX_KEYS_BYTES} bytes")
+                raise _FetchFailed(f"the response from {url} exceeds {MAX_KEYS_BYTES} bytes")
         return body

@@ -1,4 +1,4 @@
-"""The roles, in order."""
+"""RBAC roles and their hierarchy."""
 
 from __future__ import annotations
 
@@ -8,36 +8,39 @@ from souverix.v1 import options_pb2
 
 
 class Role(enum.IntEnum):
-    """Roles of people. `ANYBODY` needs no binding."""
+    """A user role. `ANYBODY` requires no role binding."""
 
     ANYBODY = 0
-    #: May read.
+    #: Has read-only access.
     VIEWER = options_pb2.ROLE_VIEWER
-    #: May run nodes: declare, command, move, and mark attention items.
+    #: May operate nodes: set their desired state, send commands, move them, and handle attention items.
     OPERATOR = options_pb2.ROLE_OPERATOR
-    #: May decide how a domain is run: policies, child domains, members.
+    #: May administer a domain's policies, child domains and members.
     DOMAIN_ADMIN = options_pb2.ROLE_DOMAIN_ADMIN
-    #: May decide for the whole federation.
+    #: May administer the whole federation.
     FLEET_ADMIN = options_pb2.ROLE_FLEET_ADMIN
-    #: May read the logs of nodes.
+    #: May read node logs.
     LOG_READER = options_pb2.ROLE_LOG_READER
-    #: May connect to the ports of nodes.
+    #: May connect to node ports.
     PORT_FORWARDER = options_pb2.ROLE_PORT_FORWARDER
 
     def includes(self, other: Role) -> bool:
-        """Up to fleet-admin, each role includes those before it. The others stand alone."""
+        """Returns whether this role has all permissions of `other`.
+
+        The roles from viewer to fleet-admin form a hierarchy. The remaining roles are independent.
+        """
         return other in (self, Role.ANYBODY) or other < self <= Role.FLEET_ADMIN
 
     @property
     def given_by(self) -> Role:
-        """The role that somebody needs to give or take this one."""
+        """The role required to grant or revoke this role."""
         return self if self <= Role.FLEET_ADMIN else Role.DOMAIN_ADMIN
 
     @property
     def label(self) -> str:
-        """The role as users write it, such as "domain-admin"."""
+        """The user-facing role name, such as "domain-admin"."""
         return self.name.lower().replace("_", "-")
 
 
 #: Roles that bindings can grant.
-BINDABLE = tuple(role for role in Role if role is not Role.ANYBODY)
+BINDABLE_ROLES = tuple(role for role in Role if role is not Role.ANYBODY)

@@ -1,4 +1,4 @@
-"""Finds the domains that a request acts on. What is not known here, such as a foreign domain, gives `NOT_KNOWN`."""
+"""Determines which domains a request acts on. Resources unknown to this controller map to `UNKNOWN_DOMAIN`."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ from controller.fleet.facts import home_of
 from federation.state.state import State
 from souverix.v1 import options_pb2
 
-#: Used as the domain of something that is not known here.
-NOT_KNOWN: Final = ""
+#: Placeholder for the domain of a resource that this controller does not know.
+UNKNOWN_DOMAIN: Final = ""
 
 
 class ScopeRule(enum.Enum):
-    """How to find the domains of a request."""
+    """Specifies how to derive the affected domains from a request."""
 
-    #: No specific domain: the role in any domain is enough.
+    #: No specific domain. Having the role in any domain is sufficient.
     ANYWHERE = enum.auto()
-    #: The domain of the called controller.
+    #: The domain of the controller that receives the request.
     OWN = enum.auto()
-    #: `domain`. Empty: the controller's own domain.
+    #: The `domain` field, which defaults to the controller's own domain.
     DOMAIN = enum.auto()
-    #: `domain` of a list or a watch. Empty: all domains, limited to those in which the caller has the role.
+    #: The `domain` field of a list or watch request, which defaults to all domains in which the caller has the role.
     LISTED = enum.auto()
     #: The domain of the resource in `name`.
     NAME = enum.auto()
-    #: The domain of the resource that an update changes, which is the request's first field.
+    #: The domain of the resource being updated, which is the request's first field.
     UPDATED = enum.auto()
     #: The domain of the node in `node`.
     NODE = enum.auto()
-    #: The domain of the resource in `name`, and `domain`: source and target of a move.
+    #: The source and target of a move: the domain of the resource in `name`, and the `domain` field.
     NAME_AND_DOMAIN = enum.auto()
-    #: The parent of the domain that the request names.
+    #: The parent of the domain in the request.
     PARENT = enum.auto()
     #: The domains of all items of a batch.
     ITEMS = enum.auto()
@@ -42,13 +42,13 @@ class ScopeRule(enum.Enum):
     TARGETS = enum.auto()
 
 
-_DECLARED: Final[dict[int, ScopeRule]] = {
+_RULES_BY_OPTION: Final[dict[int, ScopeRule]] = {
     options_pb2.SCOPE_ANY: ScopeRule.ANYWHERE,
     options_pb2.SCOPE_PARENT: ScopeRule.PARENT,
     options_pb2.SCOPE_BOTH: ScopeRule.NAME_AND_DOMAIN,
 }
 
-_BY_FIELD: Final = {
+_RULES_BY_FIELD: Final = {
     "name": ScopeRule.NAME,
     "node": ScopeRule.NODE,
     "items": ScopeRule.ITEMS,
@@ -56,31 +56,31 @@ _BY_FIELD: Final = {
     "domain": ScopeRule.DOMAIN,
 }
 
-#: Prefixes of methods that return many things: without `domain`, those of all domains.
-_LISTING: Final = ("List", "Watch", "Find", "Verify", "Count", "Report")
+#: Name prefixes of the methods that cover all domains unless `domain` is set.
+_LIST_METHOD_PREFIXES: Final = ("List", "Watch", "Find", "Verify", "Count", "Report")
 
 
-def scope_rule_of(method: MethodDescriptor, scope: int) -> ScopeRule:
-    """Returns where the role for a method is needed: as its option `scope` says, or by the fields of its request."""
+def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
+    """Returns a method's scope rule, from its `scope` option if set and otherwise from its request fields."""
     if scope:
-        return _DECLARED[scope]
-    if method.client_streaming:  # The call is admitted before its first request has come.
+        return _RULES_BY_OPTION[scope]
+    if method.client_streaming:  # Authorized before the first message arrives.
         return ScopeRule.OWN
     fields = method.input_type.fields_by_name
     first = method.input_type.fields_by_number.get(1)
     if method.name.startswith("Update") and first is not None and first.message_type is not None:
         return ScopeRule.UPDATED
-    if method.name.startswith(_LISTING) and "domain" in fields:
+    if method.name.startswith(_LIST_METHOD_PREFIXES) and "domain" in fields:
         return ScopeRule.LISTED
-    return next((rule for field, rule in _BY_FIELD.items() if field in fields), ScopeRule.OWN)
+    return next((rule for field, rule in _RULES_BY_FIELD.items() if field in fields), ScopeRule.OWN)
 
 
-def domains_of(
+def affected_domains(
     scope: ScopeRule, request: Any, state: State, own_domain: str, within: str = ""
 ) -> set[str]:
-    """Returns the domains in which a request acts. Empty for `ANYWHERE`, and for a list of all domains.
+    """Returns the domains that a request acts on. The set is empty for `ANYWHERE` and for a list of all domains.
 
-    `within` is the subtree from which it was forwarded. A request about nodes means the nodes there.
+    `within` is the subtree that the request was forwarded from. Node names are resolved in that subtree.
     """
     match scope:
         case ScopeRule.ANYWHERE:
@@ -92,26 +92,26 @@ def domains_of(
         case ScopeRule.LISTED:
             return {request.domain} if request.domain else set()
         case ScopeRule.NAME:
-            return _domains_named(request.name, state, own_domain, within)
+            return _resource_domains(request.name, state, own_domain, within)
         case ScopeRule.UPDATED:
-            return _domains_named(updated(request).name, state, own_domain, within)
+            return _resource_domains(updated_resource(request).name, state, own_domain, within)
         case ScopeRule.NODE:
-            return _domains_named(_node_name(request.node), state, own_domain)
+            return _resource_domains(_node_name(request.node), state, own_domain)
         case ScopeRule.NAME_AND_DOMAIN:
             return {
-                *_domains_named(request.name, state, own_domain, within),
+                *_resource_domains(request.name, state, own_domain, within),
                 request.domain or own_domain,
             }
         case ScopeRule.PARENT:
-            return {_parent_in(request, state, own_domain)}
+            return {_parent_domain(request, state, own_domain)}
         case ScopeRule.ITEMS:
-            return _domains_of_items(request.items, state, own_domain, within)
+            return _batch_domains(request.items, state, own_domain, within)
         case ScopeRule.TARGETS:
-            return _domains_of_targets(request.targets, state, own_domain)
+            return _target_domains(request.targets, state, own_domain)
 
 
-def stated_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
-    """Returns those domains of `domains_of` that follow from the request alone. A refusal may always name them."""
+def explicit_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
+    """Returns the affected domains that the request itself reveals, which are safe to include in an error."""
     match scope:
         case ScopeRule.OWN:
             return {own_domain}
@@ -119,67 +119,69 @@ def stated_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
             return {request.domain or own_domain}
         case ScopeRule.NAME | ScopeRule.UPDATED:
             kind, _, rest = (
-                request if scope is ScopeRule.NAME else updated(request)
+                request if scope is ScopeRule.NAME else updated_resource(request)
             ).name.partition("/")
             return {rest.partition("/")[0]} if kind == "domains" else set()
         case ScopeRule.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
             return {request.spec.parent or own_domain}
         case ScopeRule.ITEMS:
-            created = (item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name)
-            return {item.domain or own_domain for item in created}
+            create_requests = (
+                item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name
+            )
+            return {item.domain or own_domain for item in create_requests}
         case ScopeRule.TARGETS:
             return {request.targets.domain}
     return set()
 
 
-def updated(request: Any) -> Any:
-    """Returns the resource that an update changes."""
+def updated_resource(request: Any) -> Any:
+    """Returns the resource message in an update request."""
     return getattr(request, request.DESCRIPTOR.fields_by_number[1].name)
 
 
-def root_of(state: State, own_domain: str) -> str:
-    """Returns the topmost domain, as far as the path upwards is known here."""
+def find_root_domain(state: State, own_domain: str) -> str:
+    """Returns the highest known ancestor of this controller's domain, or that domain itself if none is known."""
     path = state.authority.path_of(own_domain)
     return path[0] if path else own_domain
 
 
-def _domains_named(name: str, state: State, own_domain: str, within: str = "") -> set[str]:
+def _resource_domains(name: str, state: State, own_domain: str, within: str = "") -> set[str]:
     kind, _, rest = name.partition("/")
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
         home = home_of(state, name, within)
-        return {home.domain if home is not None else NOT_KNOWN}
-    return set(state.domains_of_subject.get(name, ())) or {NOT_KNOWN}
+        return {home.domain if home is not None else UNKNOWN_DOMAIN}
+    return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
 
 
 def _node_name(node: str) -> str:
     return node if node.startswith("nodes/") else f"nodes/{node}"
 
 
-def _parent_in(request: Any, state: State, own_domain: str) -> str:
-    """Returns the parent of the domain in a request: the request creates, ends or governs that domain."""
+def _parent_domain(request: Any, state: State, own_domain: str) -> str:
+    """Returns the parent of the domain that a request creates, retires or reconfigures."""
     fields = request.DESCRIPTOR.fields_by_name
     if "spec" in fields and "name" not in fields:
         parent: str = request.spec.parent or own_domain
         return parent
     domain = request.name.removeprefix("domains/") if "name" in fields else request.domain
     record = state.authority.record_of(domain)
-    return (record.parent or domain) if record is not None else NOT_KNOWN
+    return (record.parent or domain) if record is not None else UNKNOWN_DOMAIN
 
 
-def _domains_of_items(items: Any, state: State, own_domain: str, within: str) -> set[str]:
+def _batch_domains(items: Any, state: State, own_domain: str, within: str) -> set[str]:
     domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            domains |= _domains_named(updated(item).name, state, own_domain, within)
+            domains |= _resource_domains(updated_resource(item).name, state, own_domain, within)
         else:
             domains.add(item.domain or own_domain)
     return domains or {own_domain}
 
 
-def _domains_of_targets(targets: Any, state: State, own_domain: str) -> set[str]:
+def _target_domains(targets: Any, state: State, own_domain: str) -> set[str]:
     domains = {targets.domain} if targets.domain else set()
     for node in targets.nodes:
-        domains |= _domains_named(_node_name(node), state, own_domain)
+        domains |= _resource_domains(_node_name(node), state, own_domain)
     return domains or {own_domain}

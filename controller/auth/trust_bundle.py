@@ -1,4 +1,4 @@
-"""What the holders of a domain's certificates should trust, present and refuse."""
+"""Builds the trust bundle: the roots to trust, the CA chain to present and the CA keys to reject."""
 
 from __future__ import annotations
 
@@ -10,20 +10,25 @@ from souverix.trust.succession import MAX_WITHDRAWN_KEYS
 from souverix.v1.trust_pb2 import TrustBundle
 
 
-def trust_bundle_of(facts: Facts, own: Credentials) -> TrustBundle | None:
-    """Returns what a controller tells the holders of its domain's certificates. None if nothing was ever rotated."""
-    domain = own.identity.domain
+def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | None:
+    """Builds the trust bundle for this domain's clients. Returns None if no CA has ever been rotated."""
+    domain = credentials.identity.domain
     if not has_rotated(facts, domain):
         return None
     bundle, trust = TrustBundle(), trust_of(facts, domain)
-    own_keys = [key_hash_of(each) for each in own.authorities]
-    # A controller issues with a new authority before its own certificate is of it. Its chain is outdated meanwhile.
+    own_keys = [key_hash_of(ca) for ca in credentials.authorities]
+    # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
+    # chain is outdated until then and must not be distributed.
     if not (trust and trust.is_rotating) or own_keys[0] in map(key_hash_of, trust.certificates[:1]):
-        bundle.authorities.extend(to_der(c) for c in own.certificates[1:] if c not in own.roots)
+        bundle.authorities.extend(
+            to_der(c) for c in credentials.certificates[1:] if c not in credentials.roots
+        )
     if (root := root_fact(facts, domain)) is not None:
         bundle.roots.extend(root.fact.roots)
         bundle.successions.extend(root.fact.successions)
-    withdrawn = (key for each in trust_along(facts, domain) for key in each.withdrawn)
+    withdrawn = (
+        key for domain_trust in trust_along(facts, domain) for key in domain_trust.withdrawn
+    )
     bundle.withdrawn_keys.extend(
         [key for key in withdrawn if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
     )

@@ -1,1 +1,1 @@
-"""The configuration of one replica: sections, file format, and checks."""
+"""Replica configuration: sections, file format and validation."""

@@ -1,4 +1,4 @@
-"""The settings of [advisories]: where feeds come from, and when they are old."""
+"""The [advisories] section: feed sources and the staleness threshold."""
 
 from __future__ import annotations
 
@@ -14,24 +14,27 @@ from souverix.settings.declaration import Rule, at_least
 class AdvisorySourceSection:
     """A URL from which the leader imports advisories on a schedule."""
 
-    #: Name of the source, for messages.
+    #: Source name, shown in messages.
     name: Id
-    #: Where a zip archive of OSV records is.
+    #: URL of a zip archive of OSV records.
     url: Annotated[
         str,
-        Rule("a URL such as https://osv.example.org/all.zip; http:// on this host", is_safe_url),
+        Rule(
+            "a URL such as https://osv.example.org/all.zip (http:// is allowed only for loopback)",
+            is_safe_url,
+        ),
     ]
-    #: Time between two downloads. The server is asked to send the file only if it has changed.
+    #: Interval between downloads. Requests are conditional, so an unchanged file is not downloaded again.
     interval_hours: Annotated[float, at_least(0.01, 8784)] = 6.0
-    #: PEM file with the trusted roots for the server's certificate, read at the start. Empty: those that this host
-    #: trusts.
+    #: PEM CA bundle that verifies the server certificate, read at startup. Defaults to the system trust store.
     ca: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class AdvisoriesSection:
-    """The feeds of advisories."""
+    """Security advisory feeds."""
 
-    #: A feed is old if the newest record of its last whole archive is older than this. That is an attention item.
+    #: A feed is reported as stale in the attention queue if the newest record in its last complete archive exceeds this
+    #: age.
     max_age_days: Annotated[float, at_least(1, 3660)] = 7.0
     sources: tuple[AdvisorySourceSection, ...] = ()

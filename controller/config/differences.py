@@ -1,4 +1,4 @@
-"""Finds the settings that differ from the log. A setting only begins a fact; from then on, the log counts."""
+"""Detects settings that differ from the event log. Such settings only provide initial values."""
 
 from __future__ import annotations
 
@@ -12,33 +12,36 @@ from souverix.formatting import enum_field_name
 from souverix.v1 import authority_pb2
 
 
-class Difference(NamedTuple):
-    """One setting that differs from the log."""
+class ConfigMismatch(NamedTuple):
+    """A setting whose configured value differs from the value in the event log."""
 
     #: The setting, such as "sync".
     setting: str
-    #: What differs, what counts, and the cure.
+    #: Describes the mismatch, which value takes precedence, and how to fix it.
     message: str
-    #: A command that shows more.
+    #: A command that shows details.
     next_step: str
 
 
-def differences(config: ControllerConfig, state: State) -> list[Difference]:
-    """Returns the settings of a controller that differ from its log."""
+def find_config_mismatches(config: ControllerConfig, state: State) -> list[ConfigMismatch]:
+    """Returns the settings whose configured values differ from the event log."""
     domain = config.controller.domain
     record = state.authority.records.get(domain)
     if config.sync is None or record is None or not record.parent:
         return []
-    stated, logged = _format_section(config.sync), _format_strategy(record.sync)
-    if stated == logged:
-        return []
-    verdict = (
-        "the log counts: remove the setting"
-        if record.sync.overrides_settings
-        else f"the setting counts until `souverixctl set authority {domain} --sync` sets a strategy"
+    configured_strategy, recorded_strategy = (
+        _format_section(config.sync),
+        _format_strategy(record.sync),
     )
-    message = f"[sync] is {stated}, and the log says {logged}; {verdict}"
-    return [Difference("sync", message, f"souverixctl get authority {domain}")]
+    if configured_strategy == recorded_strategy:
+        return []
+    advice = (
+        "the event log takes precedence, so remove the [sync] section"
+        if record.sync.overrides_settings
+        else f"the file takes precedence until you set a strategy with `souverixctl set authority {domain} --sync`"
+    )
+    message = f"[sync] is {configured_strategy} in the configuration file, but {recorded_strategy} in the event log; {advice}"
+    return [ConfigMismatch("sync", message, f"souverixctl get authority {domain}")]
 
 
 def _format_strategy(sync: authority_pb2.SyncStrategy) -> str:

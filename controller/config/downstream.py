@@ -1,4 +1,4 @@
-"""The settings by which a controller sends to its children."""
+"""The [downstream] section: how a controller sends changes to its children."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from souverix.settings.declaration import one_of
 
 @dataclass(frozen=True, slots=True)
 class DownstreamRules:
-    """How a controller sends changes to a child over a link that stays open."""
+    """How a controller sends changes to a child over a persistent link."""
 
-    #: What does not wait for `frequency_s`. "push": everything on the control lane, such as policies and rollouts.
-    #: "batch": only commands, and what decides about trust and authority.
+    #: Selects the changes that are sent immediately instead of waiting for `frequency_s`. With "push", these are all
+    #: control lane changes, such as policies and rollouts. With "batch", they are only commands, trust changes and
+    #: authority changes.
     mode: Annotated[str, one_of("push", "batch")] = "push"
-    #: Longest time that other changes wait, to be sent together. 0: nothing waits.
+    #: Maximum time that other changes are delayed for batching. 0 disables the delay.
     frequency_s: float = 0.0
-    #: Most events that are sent together. 0: 2000.
+    #: Maximum number of events per batch. 0 selects the default of 2000.
     batch_size: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DomainDownstreamSection(DownstreamRules):
-    """Settings for one child. All settings of [downstream] are possible, and are the defaults."""
+    """Overrides for one child domain. Accepts every [downstream] setting and inherits the values that it omits."""
 
-    #: Id of the child's domain.
+    #: ID of the child domain.
     domain: Id
 
 
 @dataclass(frozen=True, slots=True)
 class DownstreamSection(DownstreamRules):
-    """How a controller sends changes to its children over links that stay open."""
+    """How a controller sends changes to its children over persistent links."""
 
     domains: tuple[DomainDownstreamSection, ...] = ()

@@ -1,4 +1,4 @@
-"""Changes settings in the text of a configuration file, and keeps its comments."""
+"""Edits settings in a configuration file while preserving its comments."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from tomlkit.items import Table
 
 
 def with_settings(text: str, changes: Mapping[str, Mapping[str, str | None]]) -> str:
-    """Returns a valid configuration with other values, which are given by section and name. None removes one."""
+    """Returns the TOML document `text` with `changes` applied.
+
+    `changes` maps section names to settings and their new values. A value of None removes the setting.
+    """
     document: Any = tomlkit.parse(text)
     for section, values in changes.items():
         if section not in document:
             document[section] = tomlkit.table()
         table, comments = document[section], []
-        # The comments at a table's end are about the next one, so new settings go before them.
+        # Trailing comments describe the next table, so insert new settings before them.
         body = table.value.body if isinstance(table, Table) else []
         while body and body[-1][0] is None:
             comments.append(body.pop())

@@ -1,4 +1,4 @@
-"""Reads and checks a replica's configuration from its TOML file. Each replica has its own file."""
+"""Loads and validates a replica's TOML configuration file. Each replica has its own file."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 
 from controller.config.downstream import DomainDownstreamSection
-from controller.config.moved import after_moves
+from controller.config.moved import apply_moves
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,
@@ -22,19 +22,19 @@ from souverix.settings.declaration import from_table
 from souverix.settings.toml_file import read_toml
 from souverix.trust.errors import KeyUnreadable
 
-#: Sections with settings for single domains, which take their defaults from the section.
+#: Sections that support per-domain overrides, which inherit their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {
     "connectivity": DomainConnectivitySection,
     "downstream": DomainDownstreamSection,
     "lifecycle": DomainLifecycleSection,
 }
 
-#: What the address in history.copies can begin with.
+#: URL schemes supported in history.copies.
 _COPY_SCHEMES = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "adl", "http", "https", "file")
 
 
 def load_config(path: Path) -> ControllerConfig:
-    """Reads and checks a configuration file, and applies the moves of its controller. Raises `ConfigError`."""
+    """Loads and validates a configuration file, and applies any recorded domain moves. Raises `ConfigError`."""
     try:
         table = read_toml(path)
         for section, kind in _DOMAIN_SECTIONS.items():
@@ -47,105 +47,109 @@ def load_config(path: Path) -> ControllerConfig:
         config = from_table(ControllerConfig, table)
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from error
-    for problem in problems(config):
+    for problem in find_config_problems(config):
         raise ConfigError(f"{path}: {problem}")
-    return after_moves(config)
+    return apply_moves(config)
 
 
-def problems(config: ControllerConfig) -> Iterator[str]:
-    """Yields a message for each mistake in the configuration. The message names the setting."""
+def find_config_problems(config: ControllerConfig) -> Iterator[str]:
+    """Yields an error message for every invalid setting or combination of settings."""
     thresholds = config.connectivity
-    yield from _repeated("connectivity.domains", "domain", thresholds.domains)
-    yield from _repeated("downstream.domains", "domain", config.downstream.domains)
-    yield from _repeated("history.domains", "domain", config.history.domains)
-    yield from _repeated("lifecycle.domains", "domain", config.lifecycle.domains)
-    yield from _repeated("advisories.sources", "name", config.advisories.sources)
-    yield from _repeated("webhooks", "name", config.webhooks)
+    yield from _find_duplicates("connectivity.domains", "domain", thresholds.domains)
+    yield from _find_duplicates("downstream.domains", "domain", config.downstream.domains)
+    yield from _find_duplicates("history.domains", "domain", config.history.domains)
+    yield from _find_duplicates("lifecycle.domains", "domain", config.lifecycle.domains)
+    yield from _find_duplicates("advisories.sources", "name", config.advisories.sources)
+    yield from _find_duplicates("webhooks", "name", config.webhooks)
     for section_path, limits in (
         ("connectivity", thresholds),
         *((f"connectivity.domains[{i}]", domain) for i, domain in enumerate(thresholds.domains)),
     ):
         if limits.disconnected_after_s < limits.autonomous_after_s:
-            yield (
-                f"{section_path}.disconnected_after_s is below autonomous_after_s: a node is cut off "
-                "before it is given up"
-            )
+            yield (f"{section_path}.disconnected_after_s must not be less than autonomous_after_s")
     max_gib = config.history.max_gib
     if max_gib is not None and config.log.budget_mib > max_gib * 1024 / 2:
-        yield "log.budget_mib is more than half of history.max_gib: the log would be full before anything is removed"
+        yield (
+            "log.budget_mib must not exceed half of history.max_gib, or the log would fill up before any "
+            "history is pruned"
+        )
     if config.log.member_address and (config.log.kind != "etcd" or config.log.endpoints):
-        yield 'log.member_address is for the own etcd: it needs kind = "etcd", and no endpoints'
+        yield 'log.member_address applies only to managed etcd: set log.kind = "etcd" and remove log.endpoints'
     copies = config.history.copies
     if (
         copies
         and Path(copies.removeprefix("file://")).resolve() == config.archive_directory.resolve()
     ):
-        yield "history.copies is the archive itself: choose another place"
-    scheme, is_address, _ = copies.partition("://")
-    if is_address and scheme not in _COPY_SCHEMES:
-        yield f"history.copies begins with {scheme}://: name a directory, or use one of {', '.join(_COPY_SCHEMES)}"
+        yield "history.copies must not be the archive directory itself"
+    scheme, is_url, _ = copies.partition("://")
+    if is_url and scheme not in _COPY_SCHEMES:
+        yield (
+            f"history.copies has the unsupported scheme {scheme}://; use a directory or one of "
+            f"{', '.join(_COPY_SCHEMES)}"
+        )
     if config.backup.encrypt_to:
         try:
             parse_recipient(config.backup.encrypt_to)
         except KeyUnreadable as error:
-            yield f"backup.encrypt_to is {error}"
+            yield f"backup.encrypt_to is invalid: {error}"
     receiver = config.audit_receiver
     if receiver is not None and not receiver.tls and not is_loopback(host_of(receiver.address)):
-        yield "audit_receiver.tls is false, but the address is not on this host: audit entries leave it by TLS only"
+        yield "audit_receiver.tls must be true unless audit_receiver.address is a loopback address"
     yield from _trust_problems(config)
     yield from _listener_problems(config)
 
 
-def listeners_of(config: ControllerConfig) -> dict[str, str]:
-    """Returns the addresses on which a replica listens, by their settings."""
+def listen_addresses(config: ControllerConfig) -> dict[str, str]:
+    """Returns a replica's listen addresses, keyed by setting name."""
     addresses = {
         **{
-            f"listen.{name}": each
-            for name, each in asdict(config.listen).items()
+            f"listen.{name}": address
+            for name, address in asdict(config.listen).items()
             if "address" in name
         },
-        "log.member_address": config.log.member_address and member_listener(config),
+        "log.member_address": config.log.member_address and member_bind_address(config),
         "telemetry.prometheus_address": config.telemetry.prometheus_address,
     }
     return {setting: address for setting, address in addresses.items() if address}
 
 
-def member_listener(config: ControllerConfig) -> str:
-    """Returns the address that the replica's member of etcd binds: at the host of `listen.address`, if possible."""
+def member_bind_address(config: ControllerConfig) -> str:
+    """Returns the bind address of the replica's etcd member, using the host of `listen.address` if possible."""
     host = split(config.listen.address)[0]
-    # etcd binds only IP addresses, and takes this wildcard for both families.
+    # etcd binds only IP addresses, and treats 0.0.0.0 as the wildcard for both IPv4 and IPv6.
     if (ip := ip_of(host)) is None or ip.is_unspecified:
         host = "127.0.0.1" if is_loopback(host) else "0.0.0.0"  # noqa: S104 it demands TLS
     return join(host, split(config.log.member_address)[1])
 
 
-def _repeated(section_path: str, name: str, sections: Iterable[object]) -> Iterator[str]:
-    """Yields a message for each section with a name that is already taken by an earlier section."""
-    taken: dict[str, str] = {}
+def _find_duplicates(section_path: str, name: str, sections: Iterable[object]) -> Iterator[str]:
+    """Yields an error message for every section that duplicates an earlier section's value of the setting `name`."""
+    settings_by_value: dict[str, str] = {}
     for i, section in enumerate(sections):
         value, setting = getattr(section, name), f"{section_path}[{i}].{name}"
-        if value in taken:
-            yield f"{setting} {value!r} is already used by {taken[value]}"
-        taken[value] = setting
+        if value in settings_by_value:
+            yield f"{setting} {value!r} is already used by {settings_by_value[value]}"
+        settings_by_value[value] = setting
 
 
 def _trust_problems(config: ControllerConfig) -> Iterator[str]:
     trust, tls = config.trust, config.tls
     if (config.parent is None) != bool(trust.genesis):
         yield (
-            "the root controller has trust.genesis and no [parent]; every other one has [parent] and no trust.genesis"
+            "exactly one of trust.genesis (on the root controller) and [parent] (on all other "
+            "controllers) must be set"
         )
     if trust.certificate_authority and config.parent is not None:
         yield (
-            "trust.certificate_authority is for the root controller; give this domain's CA to its parent with "
-            "`souverixctl federation register-child --ca-cert`"
+            "trust.certificate_authority is only valid on the root controller; register this "
+            "domain's CA with its parent using `souverixctl federation register-child --ca-cert`"
         )
     if tls is not None:
         files = (tls.certificate, tls.key, tls.roots)
         if any(files) != all(files) or (any(files) and tls.directory):
-            yield "tls names either directory, or certificate, key and roots"
+            yield "[tls] accepts either tls.directory or all three of tls.certificate, tls.key and tls.roots"
     elif config.ca is not None:
-        yield "[ca] issues certificates, but TLS is not configured: add [tls]"
+        yield "[ca] requires a [tls] section"
 
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
@@ -156,14 +160,14 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
         except KeyUnreadable as error:
             yield f"ca.key: {error}"
     if listen.enrollment_address and config.ca is None:
-        yield "listen.enrollment_address requires [ca], which issues the certificates"
+        yield "listen.enrollment_address requires a [ca] section to issue certificates"
     if oidc is not None and not listen.user_address:
-        yield "[access.oidc] needs listen.user_address, which accepts its tokens"
+        yield "[access.oidc] requires listen.user_address, the listener that accepts tokens"
     if oidc is not None and oidc.jwks is None and not is_private_url(oidc.issuer):
-        yield "access.oidc.issuer is no URL https://…, where keys are fetched: correct it, or set access.oidc.jwks"
+        yield "access.oidc.issuer must be an https:// URL for key discovery, unless access.oidc.jwks is set"
     if listen.user_address and config.tls is None:
-        yield "listen.user_address accepts tokens only over TLS: add [tls]"
-    yield from shared_ports(listeners_of(config))
+        yield "listen.user_address requires a [tls] section, because tokens are only accepted over TLS"
+    yield from shared_ports(listen_addresses(config))
     for name, address in (
         ("listen.address", listen.address),
         ("listen.user_address", listen.user_address),
@@ -172,6 +176,5 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
     ):
         if address and config.tls is None and not is_loopback(host_of(address)):
             yield (
-                f"{name} {address!r} is not a loopback address; without TLS a controller binds and dials loopback "
-                "only: add [tls]"
+                f"{name} {address!r} is not a loopback address, so TLS is required: add a [tls] section"
             )

@@ -1,4 +1,4 @@
-"""The settings of [history]: how long a replica keeps replaced values, in general and for single domains."""
+"""The [history] section: retention of superseded values, with per-domain overrides."""
 
 from __future__ import annotations
 
@@ -12,54 +12,58 @@ from souverix.settings.declaration import at_least
 
 @dataclass(frozen=True, slots=True)
 class HistoryRetention:
-    """How long values are kept that newer ones have replaced. Present values, policies, commands and the audit log are
-    never removed.
+    """Retention periods for superseded values.
+
+    Current values, policies, commands and the audit log are never removed.
     """
 
-    #: Reports of nodes, and what was observed on them.
+    #: Retention period for node reports and observed state.
     reports_days: Annotated[float, at_least(1)] = 30.0
-    #: Everything else about nodes, such as their connectivity, lifecycle and declared state. The default includes the
-    #: same month of the year before. A log that is restored from an older backup cannot be merged completely.
+    #: Retention period for all other node history, such as connectivity, lifecycle and desired state. The default
+    #: covers the same month of the previous year. A log restored from a backup older than this cannot be merged
+    #: completely.
     state_days: Annotated[float, at_least(1)] = 400.0
-    #: True: nothing is removed, for example because of a legal hold.
+    #: If true, no history is removed. Use this for a legal hold.
     hold: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class DomainHistorySection:
-    """The history of one domain and of the domains below it."""
+    """Retention overrides for one domain and its descendants."""
 
-    #: Id of the domain.
+    #: Domain ID.
     domain: Id
-    #: Without it: as in the domain above, or in [history].
+    #: Retention period for node reports. Inherited from the parent domain or [history] if unset.
     reports_days: Annotated[float, at_least(1)] | None = None
-    #: Without it: as in the domain above, or in [history].
+    #: Retention period for other node history. Inherited from the parent domain or [history] if unset.
     state_days: Annotated[float, at_least(1)] | None = None
-    #: True: nothing is removed. False does not lift a hold of a domain above, or of [history].
+    #: If true, no history is removed. Setting it to false does not lift a hold on an ancestor domain or in [history].
     hold: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class HistorySection(HistoryRetention):
-    """How long this replica keeps the history of its log."""
+    """How long this replica retains event log history."""
 
-    #: Disk space that the log and its archive may use together. Above 80 %, history is kept for a shorter time: first
-    #: reports, then the rest. At 95 %, reports are refused, and at 100 % all writes. Without it, there is no limit.
+    #: Combined disk quota for the event log and its archive. Above 80% usage, retention is shortened, starting with
+    #: reports. Reports are rejected at 95%, and all writes at 100%. Unlimited if unset.
     max_gib: Annotated[float, at_least(1)] | None = None
-    #: Where complete files of the archive are copied to: a directory, or an object store such as s3://bucket/region-a.
-    #: Nothing is removed from a file before it is copied. Empty: no copies.
+    #: Directory or object store URL, such as s3://bucket/region-a, that receives copies of completed archive files. A
+    #: file is not pruned until it has been copied. If empty, no copies are made.
     copies: str = ""
     domains: tuple[DomainHistorySection, ...] = ()
 
     @property
     def has_hold(self) -> bool:
-        """Whether anything is on hold."""
-        return self.hold or any(each.hold for each in self.domains)
+        """Whether a hold is set globally or for any domain."""
+        return self.hold or any(section.hold for section in self.domains)
 
     def of(self, path: Sequence[str]) -> HistoryRetention:
-        """Returns the settings for the last domain of a path from the root."""
+        """Returns the effective retention for a domain, given its path from the root domain."""
         retention: HistoryRetention = self
-        for override in (each for domain in path for each in self.domains if each.domain == domain):
+        for override in (
+            section for domain in path for section in self.domains if section.domain == domain
+        ):
             retention = HistoryRetention(
                 override.reports_days or retention.reports_days,
                 override.state_days or retention.state_days,

@@ -1,6 +1,7 @@
-"""What the moves of a site change in the settings of its controller.
+"""Applies domain moves to a controller's configuration.
 
-The service cannot write its settings file. So the moves are in `moved.json` of its `data_dir`, and are laid over it.
+The service cannot write its own configuration file, so moves are recorded in `moved.json` in `data_dir` and applied as
+an overlay.
 """
 
 from __future__ import annotations
@@ -18,73 +19,78 @@ FILE_NAME = "moved.json"
 
 @dataclass(frozen=True, slots=True)
 class PastMove:
-    """One move of this controller."""
+    """A completed move of this controller to a new domain."""
 
-    #: The domain that it served before.
+    #: The domain that the controller served before the move.
     source: str
     domain: str
     controller: str
     parent_controller: str
     parent_addresses: Sequence[str]
-    #: The `MoveNotice` for its machines, and the source's `CertificateAuthority`, in hexadecimal. Empty: there is no
-    #: TLS.
+    #: The hex-encoded `MoveNotice` for the domain's machines and the source domain's `CertificateAuthority`. Both are
+    #: empty without TLS.
     notice: str = ""
     trust: str = ""
 
 
 def read_moves(data_dir: Path) -> list[PastMove]:
-    """Returns the moves of a controller, the oldest first. Raises `ConfigError`."""
+    """Returns a controller's recorded moves, oldest first. Raises `ConfigError`."""
     path = data_dir / FILE_NAME
     try:
         return decode_moves(path.read_bytes(), path)
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"failed to read {path}: {error.strerror}") from error
 
 
 def decode_moves(data: bytes, path: Path) -> list[PastMove]:
-    """Returns the moves in the content of the file at `path`. Raises `ConfigError`."""
+    """Parses the contents of `moved.json`. `path` is used in the error message. Raises `ConfigError`."""
     try:
-        return [PastMove(**each) for each in json.loads(data)]
+        return [PastMove(**entry) for entry in json.loads(data)]
     except (ValueError, TypeError) as error:
-        raise ConfigError(f"{path} is damaged: take it from a backup, or a replica") from error
+        raise ConfigError(
+            f"{path} is corrupt; restore it from a backup or copy it from another replica"
+        ) from error
 
 
 def encode_moves(moves: Sequence[PastMove]) -> bytes:
-    """Returns the content of the file."""
-    return json.dumps([asdict(each) for each in moves], indent=1).encode()
+    """Serializes moves in the format of `moved.json`."""
+    return json.dumps([asdict(move) for move in moves], indent=1).encode()
 
 
-def after_moves(
+def apply_moves(
     config: ControllerConfig, moves: Sequence[PastMove] | None = None
 ) -> ControllerConfig:
-    """Returns the settings with those moves that they lack; by default, of their `data_dir`. Raises `ConfigError`."""
+    """Returns `config` with all outstanding moves applied. Raises `ConfigError`.
+
+    `moves` defaults to the moves recorded in the data directory.
+    """
     for move in read_moves(config.controller.data_dir) if moves is None else moves:
         if move.source == config.controller.domain:
-            config = _after(config, move)
+            config = _apply_move(config, move)
     return config
 
 
-def _after(config: ControllerConfig, move: PastMove) -> ControllerConfig:
-    def renamed(section: Any) -> Any:
+def _apply_move(config: ControllerConfig, move: PastMove) -> ControllerConfig:
+    def rename_domain(section: Any) -> Any:
         domains = (
-            replace(each, domain=move.domain) if each.domain == move.source else each
-            for each in section.domains
+            replace(override, domain=move.domain) if override.domain == move.source else override
+            for override in section.domains
         )
         return replace(section, domains=tuple(domains))
 
-    authority = config.ca
+    ca = config.ca
     return replace(
         config,
         controller=replace(config.controller, id=move.controller, domain=move.domain),
         parent=ParentSection(move.parent_controller, tuple(move.parent_addresses)),
         log=replace(config.log, prefix=f"{config.log.prefix}/successors/{move.domain}"),
-        # Certificate and authority are in the key store from now on.
+        # After a move, the certificate and the CA are read from the key store.
         tls=config.tls and TlsSection(),
-        ca=authority and replace(authority, directory="", passphrase_file=""),
-        history=renamed(config.history),
-        connectivity=renamed(config.connectivity),
-        lifecycle=renamed(config.lifecycle),
-        attention=renamed(config.attention),
+        ca=ca and replace(ca, directory="", passphrase_file=""),
+        history=rename_domain(config.history),
+        connectivity=rename_domain(config.connectivity),
+        lifecycle=rename_domain(config.lifecycle),
+        attention=rename_domain(config.attention),
     )

@@ -1,4 +1,4 @@
-"""The settings of receivers outside the federation: of webhooks and of audit entries."""
+"""Settings for external receivers: alert webhooks and audit log forwarding."""
 
 from __future__ import annotations
 
@@ -12,50 +12,51 @@ from souverix.settings.addresses import Address, is_safe_url
 from souverix.settings.declaration import Rule, at_least, one_of
 
 Id = Annotated[
-    str, Rule("an id: lower-case letters, digits and '-', at most 63", is_valid_id, is_public=True)
+    str, Rule("an ID of at most 63 lower-case letters, digits and '-'", is_valid_id, is_public=True)
 ]
 KindName = Annotated[str, one_of(*KIND_NAMES.values())]
 
-#: Severities of attention items by their names in the file.
+#: Attention item severities, keyed by their names in the configuration file.
 SEVERITIES = {severity.name.lower(): severity for severity in Severity}
 
 
 @dataclass(frozen=True, slots=True)
 class WebhookSection:
-    """A program that is told when an attention item begins and when it ends."""
+    """A webhook that is notified when an attention item opens or resolves."""
 
-    #: Name of the receiver. What it was told is stored under this name.
+    #: Webhook name. The delivery state is stored under this name.
     name: Id
-    #: Where messages are posted.
+    #: URL to which alerts are posted.
     url: Annotated[
         str,
-        Rule("a URL such as https://alerts.example.org/hook; http:// on this host", is_safe_url),
+        Rule(
+            "a URL such as https://alerts.example.org/hook (http:// is allowed only for loopback)",
+            is_safe_url,
+        ),
     ]
-    #: File with the secret that signs the messages, as `whsec_` and base64, or several in a line each: the old and the
-    #: new one, while the receiver changes to the new one. It is read for each message.
+    #: File containing the signing secret, as `whsec_` followed by base64. To rotate the secret, list the old and new
+    #: secrets on separate lines. The file is read for every alert.
     secret_file: Path
-    #: PEM file with the trusted roots for the receiver's certificate, read at the start. Empty: those that this host
-    #: trusts.
+    #: PEM CA bundle that verifies the receiver's certificate, read at startup. Defaults to the system trust store.
     ca: str = ""
-    #: Items below this severity are not sent.
+    #: Attention items below this severity are not sent.
     min_severity: Annotated[str, one_of(*SEVERITIES)] = "medium"
-    #: Only items of these kinds are sent. Empty: all.
+    #: The kinds of attention items to send. If empty, all kinds are sent.
     kinds: tuple[KindName, ...] = ()
-    #: How long an item must exist before it is sent, and its cause be over before its end is sent. So a short
-    #: interruption, or a restart of the controller, sends nothing.
+    #: How long an attention item must stay open, or stay resolved, before the change is sent. This suppresses alerts
+    #: for brief interruptions and controller restarts.
     delay_s: Annotated[float, at_least(0, 3600)] = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class AuditReceiverSection:
-    """The syslog receiver, such as a SIEM, that gets all audit entries of this controller's log."""
+    """A syslog receiver, such as a SIEM, to which all audit entries in this controller's log are forwarded."""
 
-    #: Where it listens for syslog over TLS; the usual port is 6514.
+    #: Address of the receiver. The standard port for syslog over TLS is 6514.
     address: Address
-    #: Whether to use TLS. Only a receiver on this host can do without.
+    #: Whether to use TLS. Can be disabled only for a loopback address.
     tls: bool = True
-    #: PEM file with the trusted roots for the receiver's certificate, read at the start. Empty: those that this host
-    #: trusts.
+    #: PEM CA bundle that verifies the receiver's certificate, read at startup. Defaults to the system trust store.
     ca: str = ""
-    #: PEM file with a client certificate and its key, if the receiver asks for one. It is read for each connection.
+    #: PEM file containing a client certificate and key, for receivers that require mTLS. Read for every connection.
     identity: str = ""

@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from controller import app
-from controller.config.differences import differences
-from controller.config.file import listeners_of
-from controller.config.named_files import named_files
+from controller.config.differences import find_config_mismatches
+from controller.config.file import listen_addresses
+from controller.config.named_files import list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.features.peers.bootstrap import load_genesis
 from controller.pki.authority_files import read_authorities, unpublished_file
@@ -90,7 +90,7 @@ def _check_host(config: ControllerConfig) -> None:
     for setting, directory in directories.items():
         if problem := why_unwritable(directory):
             raise ConfigError(f"{setting}: {problem}")
-    for setting, address in listeners_of(config).items():
+    for setting, address in listen_addresses(config).items():
         if problem := why_not_here(address):
             raise ConfigError(f"{setting} {address} cannot be bound: {problem}")
     try:
@@ -102,7 +102,7 @@ def _check_host(config: ControllerConfig) -> None:
 def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
     """Returns the configuration with all that a replica writes to in `scratch`. Raises `ConfigError`."""
     data_dir, copies = config.controller.data_dir, config.history.copies
-    for file in named_files(config):
+    for file in list_referenced_files(config):
         if file.path.is_relative_to(data_dir):
             copy = scratch / file.path.relative_to(data_dir)
             copy.parent.mkdir(parents=True, exist_ok=True)
@@ -140,7 +140,7 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
         if is_known:
             raise
         yield _warning(str(error), "correct it, unless the log has its content already")
-    for difference in differences(config, state):
+    for difference in find_config_mismatches(config, state):
         yield _warning(*difference.message.rsplit("; ", 1))
 
 
@@ -155,7 +155,7 @@ def _load_first_facts(replica: Replica) -> None:
 
 
 def _later_failures(config: ControllerConfig) -> Iterator[Finding]:
-    for file in named_files(config):
+    for file in list_referenced_files(config):
         if not file.is_optional and not os.path.exists(file.path):
             yield _warning(
                 f"{file.setting}: {file.path} is missing", "put it back, or correct the setting"

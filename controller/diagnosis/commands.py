@@ -12,7 +12,7 @@ import click
 from google.protobuf.json_format import MessageToDict
 
 from controller.config.file import load_config
-from controller.config.named_files import named_files
+from controller.config.named_files import list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import service_of
 from controller.diagnosis.doctor import examine, load_as_service
@@ -97,7 +97,9 @@ def bundle_command(path: Path, out: Path | None, logs: list[str], timeout_s: flo
     service, redaction = service_of(path), Redaction()
     redaction.add_environment(service.environment)
     with contextlib.suppress(ConfigError):
-        redaction.add_files(each.path for each in named_files(load_config(path)) if each.is_secret)
+        redaction.add_files(
+            each.path for each in list_referenced_files(load_config(path)) if each.is_secret
+        )
     found = examine(path, service, timeout_s)
     answers = {"replica": found.status, "links": found.peers}
     try:

@@ -25,7 +25,7 @@ import click
 from cryptography import x509
 
 from controller.config.file import load_config
-from controller.config.named_files import KEY_DIRECTORY, NamedFile
+from controller.config.named_files import KEY_DIRECTORY, ReferencedFile
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.install.log_options import LogOptions, log_options
@@ -413,7 +413,7 @@ def let_service_read(file: Path, user_id: int | None) -> None:
 
 
 def write_beside_settings(
-    file: NamedFile, data: bytes, config_dir: Path, user_id: int | None
+    file: ReferencedFile, data: bytes, config_dir: Path, user_id: int | None
 ) -> bool:
     """Writes a new file for the service to read. Returns False if its place would give rights to whoever has chosen it.
 

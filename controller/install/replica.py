@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 from google.protobuf.message import DecodeError
 
 from controller.config.editing import with_settings
-from controller.config.named_files import KEY_DIRECTORY, named_files
+from controller.config.named_files import KEY_DIRECTORY, list_referenced_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd.program import find_etcd
@@ -277,7 +277,7 @@ def write_named_files(files: dict[str, bytes], config: ControllerConfig, config_
 
     The leader has chosen paths and content. That must not make it root on this host.
     """
-    for file in named_files(config):
+    for file in list_referenced_files(config):
         setting, path = file.setting, file.path
         if setting not in files or path.exists():
             continue

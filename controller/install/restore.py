@@ -14,7 +14,7 @@ from typing import BinaryIO
 import click
 
 from controller.config.file import load_config
-from controller.config.named_files import MOVES_SETTING, named_files
+from controller.config.named_files import MOVES_SETTING, list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import service_of
 from controller.eventlog.etcd.program import find_etcd
@@ -89,7 +89,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
         is_root = service.is_other_user
         with service.as_user(), progress_of("restoring", file) as progress:
             config = restore_moves(reader, config)
-            named = list(named_files(config))
+            named = list(list_referenced_files(config))
             own = [e for e in named if not (is_root and why_unwritable(e.path.parent))]
             restored = asyncio.run(restore(reader, config, progress, own))
         members = takewhile(lambda member: member.name.startswith(FILES), reader.members())

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from controller.config.differences import Difference
+from controller.config.differences import ConfigMismatch
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, trust_of
 from controller.scheduling.steady_clock import utc_now
@@ -60,11 +60,11 @@ def unpublished_file(config: ControllerConfig, state: State) -> AuthorityFile | 
     return None if trust_of(state, config.controller.domain) else _configured_file(config)
 
 
-def authority_differences(config: ControllerConfig, state: State) -> Iterator[Difference]:
+def authority_differences(config: ControllerConfig, state: State) -> Iterator[ConfigMismatch]:
     """Yields a difference if the configured file holds a CA that the log has never had."""
     file, trust = _configured_file(config), trust_of(state, config.controller.domain)
     if file and trust and any(map(trust.never_had, _keys_in(file, stamp_of(file.path)))):
-        yield Difference(
+        yield ConfigMismatch(
             "trust.certificate_authority",
             f"{file.path} has an authority of {file.domain} that the log does not have; the log counts: remove "
             "the setting, and replace authorities with `souverixctl pki rotation`",

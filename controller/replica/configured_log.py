@@ -9,7 +9,7 @@ import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-from controller.config.file import member_listener
+from controller.config.file import member_bind_address
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -118,7 +118,7 @@ def _member_of(config: ControllerConfig) -> ClusterMember | None:
             "begins one with `souverix-controller move-log` or `restore`, and the others `join` it"
         )
     name, address = config.controller.replica, config.log.member_address
-    return ClusterMember(name, address, member_listener(config), membership)
+    return ClusterMember(name, address, member_bind_address(config), membership)
 
 
 def _refuse_moved(config: ControllerConfig) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
@@ -31,7 +31,7 @@ async def audit_call(
 
     Raises `LogError` and journal errors, as on a standby.
     """
-    record = caller.audit_record(method_of(request), request, **fields)
+    record = caller.audit_record(method_for_request(request), request, **fields)
     domain = domain or replica.config.controller.domain
     await replica.journal().submit(lambda proposal: write_audit(proposal, record, domain=domain))
 
@@ -47,7 +47,7 @@ async def audit_or_log(replica: Replica, caller: Caller, request: Message, **fie
         _log.error(
             "failed to audit a call",
             extra={
-                "method": method_of(request),
+                "method": method_for_request(request),
                 "resource": fields["resource"],
                 "principal": caller.principal,
                 "error": str(error),

@@ -14,19 +14,19 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import code_pb2
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import CLIENTS, Caller
 from controller.auth.client_identity import (
     AUTHORIZATION,
     current_identity,
-    is_secured,
-    serving,
+    identity_scope,
     set_current_identity,
+    uses_tls,
 )
 from controller.auth.identities import VerifiedIdentity
 from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS
-from controller.auth.scope import updated
+from controller.auth.scope import updated_resource
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
 from controller.errors.status import abort, status_of
 from controller.eventlog.errors import LogError
@@ -74,7 +74,7 @@ def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
     if identity is not None:
         principal, issued_by, groups = identity.principal, identity.domain, identity.groups
     # On a secured connection only a certificate or token names the caller.
-    elif not is_secured(context):
+    elif not uses_tls(context):
         if AUTHORIZATION in metadata:
             raise ServiceError(
                 grpc.StatusCode.UNAUTHENTICATED,
@@ -184,10 +184,10 @@ class Authenticator(Protocol):
     """Verifies the certificates and tokens of a listener's callers."""
 
     def of_call(self, context: Any) -> Any:
-        """Returns the verified identity of the caller. Raises `ClientRefused`."""
+        """Returns the verified identity of the caller. Raises `ClientRejected`."""
 
     def track(self, identity: Any, /) -> AbstractAsyncContextManager[None]:
-        """Keeps the call active during the block. Raises `ClientRefused` once the certificate or token is invalid."""
+        """Keeps the call active during the block. Raises `ClientRejected` once the certificate or token is invalid."""
 
 
 #: The name of what a request creates, by the field with its id.
@@ -209,7 +209,7 @@ def _resource_of(request: Any, own_domain: str) -> str:
         if id := getattr(request, field, ""):
             return name.format(domain=getattr(request, "domain", "") or own_domain, id=id)
     if request.DESCRIPTOR.name.startswith("Update"):
-        request = updated(request)
+        request = updated_resource(request)
     names = (getattr(request, field, "") for field in ("name", "node"))
     return next((each for each in names if isinstance(each, str) and each), "")
 
@@ -226,7 +226,7 @@ def _is_preview(caller: Caller, error: Refusal, request: Any) -> bool:
     return (
         caller.client == "console"
         and getattr(request, "validate_only", False)
-        and not isinstance(error, (ClientRefused, AccessDenied))
+        and not isinstance(error, (ClientRejected, AccessDenied))
         and status_of(error).code not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
     )
 
@@ -371,7 +371,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     def _unary(self, method: str, inner: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
             CALLS.count += 1
-            with serving():
+            with identity_scope():
                 try:
                     if method == PRESENT_GRANT:
                         _check_parsed(request)
@@ -393,7 +393,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
     def _stream(self, method: str, inner: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-            with serving():
+            with identity_scope():
                 try:
                     async with self._track(self._authenticate(context)):
                         _check_parsed(request)
@@ -411,12 +411,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         return call
 
     def _authenticate(self, context: Any) -> VerifiedIdentity | None:
-        """Identifies the caller, also for a refusal that may follow. Raises `ClientRefused`."""
+        """Identifies the caller, also for a refusal that may follow. Raises `ClientRejected`."""
         if self._authenticator is None:
             return None
         try:
             identity: VerifiedIdentity = self._authenticator.of_call(context)
-        except ClientRefused as refusal:
+        except ClientRejected as refusal:
             if refusal.client is not None:
                 set_current_identity(refusal.client)
             raise
@@ -452,7 +452,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
         refusal = refusal_in(error)
         if refusal is not None and (
-            _audits_every_refusal(method) or isinstance(refusal, (ClientRefused, AccessDenied))
+            _audits_every_refusal(method) or isinstance(refusal, (ClientRejected, AccessDenied))
         ):
             # The request may be refused before its caller is identified, and the principal may be malformed
             # too.

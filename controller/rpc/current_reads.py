@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.methods import METHODS, OPEN_SERVICES
-from controller.auth.scope import ScopeRule, domains_of
+from controller.auth.scope import ScopeRule, affected_domains
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
 from controller.readmodel.fields import field_of
@@ -174,7 +174,7 @@ class CurrentReads:
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
         if _has_as_of_time(method):
-            domains = domains_of(scope, request, replica.state, own_domain)
+            domains = affected_domains(scope, request, replica.state, own_domain)
         else:
             domains = requested_domains(scope, request, replica.state, own_domain, sees)
         cut_off = freshness.cut_off(sorted(domains))
@@ -280,7 +280,7 @@ def requested_domains(
     scope: ScopeRule, request: Any, state: State, own_domain: str, sees: DomainVisibility
 ) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
-    domains = domains_of(scope, request, state, own_domain)
+    domains = affected_domains(scope, request, state, own_domain)
     if not domains and scope is ScopeRule.LISTED:
         domains = set(filter(sees, state.authority.records))
     if getattr(request, "include_subtree", False):

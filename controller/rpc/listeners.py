@@ -14,7 +14,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
-from controller.auth.people import PeopleAuthenticator
+from controller.auth.people import UserAuthenticator
 from controller.replica.replica import Replica
 from controller.rpc.calls import Authenticator, CallInterceptor, RefusalAudit
 from controller.rpc.current_reads import CurrentReads
@@ -60,7 +60,7 @@ class Listeners:
         self._people: grpc.aio.Server | None = None
         if authenticator is not None and self._addresses.user_address:
             domain = replica.config.controller.domain
-            self._people = server_for(PeopleAuthenticator(authenticator, oidc, domain))
+            self._people = server_for(UserAuthenticator(authenticator, oidc, domain))
         #: The servers that people call. Machines call only the main one.
         self._servers = [each for each in (self._main, self._people) if each is not None]
         self._admin: grpc.aio.Server | None = None

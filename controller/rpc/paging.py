@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from controller.auth.methods import response_to
+from controller.auth.methods import create_response
 from federation.errors import InvalidField
 
 T = TypeVar("T")
@@ -111,7 +111,7 @@ def listed(
     if the list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
     """
     page, budget, last = page_of(request), PageBudget(), ""
-    reply = response_to(request, **fields)
+    reply = create_response(request, **fields)
     entries = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
     for item in items:
         message = to_message(item) if item > page.after else None

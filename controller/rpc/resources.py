@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
-from controller.auth.methods import response_to
+from controller.auth.methods import create_response
 from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain
@@ -98,7 +98,7 @@ class ResourceMethods(Part, Generic[M]):
         Raises `InvalidField` without a spec, and `AlreadyExists` if the id is in use.
         """
         domain = check_id(request.domain, "domain")
-        field = f"{self._field_of(response_to(request))}_id"
+        field = f"{self._field_of(create_response(request))}_id"
         subject = self.kind.subject(check_id(getattr(request, field), field))
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required: it is the whole value")
@@ -145,7 +145,7 @@ class ResourceMethods(Part, Generic[M]):
 
     async def get(self, request: Any, caller: Caller) -> Any:
         """Returns one resource."""
-        reply, resource = response_to(request), self.required(request.name)
+        reply, resource = create_response(request), self.required(request.name)
         getattr(reply, self._field_of(reply)).CopyFrom(resource)
         return reply
 
@@ -157,7 +157,7 @@ class ResourceMethods(Part, Generic[M]):
     async def watch(self, request: Any, caller: Caller) -> AsyncIterator[Any]:
         """Yields all resources, then every change."""
         view, replica = _View(self, self._replica, request), self._replica
-        response = type(response_to(request))
+        response = type(create_response(request))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
             yield reply_of(step, response)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of, response_to
+from controller.auth.methods import create_response, method_for_request
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts
 from controller.replica.replica import Replica
@@ -48,7 +48,7 @@ async def write(
     """
     check_enums(request)
     await check_templates(request)
-    reply, previewed = response_to(request), False
+    reply, previewed = create_response(request), False
     reviews: dict[ReviewedRelease, str] = {}
 
     def decide_and_preview(context: WriteContext) -> None:
@@ -67,7 +67,7 @@ async def write(
         reviews,
         WriteCall(
             caller=caller,
-            method=method_of(request),
+            method=method_for_request(request),
             request=request,
             domain=domain,
             resource=resource,

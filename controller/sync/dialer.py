@@ -13,7 +13,7 @@ from functools import partial
 
 import grpc
 
-from controller.auth.key_proofs import proofs_of
+from controller.auth.key_proofs import create_proofs
 from controller.config.sections import ParentSection
 from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
 from controller.replica.journal import Journal
@@ -244,7 +244,7 @@ class Dialer:
         if credentials is not None:
             tls = ClientTls.of(credentials, credentials.controller_name(levels_up=1))
             signers = (*signer.store.shared.signing_keys, signer.current)
-            proofs = proofs_of(signers, fingerprint(credentials.leaf))
+            proofs = create_proofs(signers, fingerprint(credentials.leaf))
 
         def end_when_changed(applied: Applied) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.

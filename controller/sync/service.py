@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import current_client
 from controller.errors.exceptions import JournalClosed
 from controller.replica.children import children_of
@@ -170,7 +170,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return children
         identity = client.identity
         if identity.kind is not Kind.CONTROLLER or children.get(identity.name) != identity.domain:
-            raise ClientRefused(
+            raise ClientRejected(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "IDENTITY_MISMATCH",
                 f"{identity.principal} of domain {identity.domain} is not a child of "

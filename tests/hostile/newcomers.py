@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError
 
 from controller.app import assemble
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.caller import Caller
 from controller.config.file import load_config
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
@@ -200,7 +200,7 @@ class _Newcomers(InProcess):
             self._thread.run(
                 self._service.enroll(asked, Caller("user:anonymous", f"ipv4:{host}:1"))
             )
-        except (EnrollmentRefused, InvalidWrite, ClientRefused) as error:
+        except (EnrollmentRefused, InvalidWrite, ClientRejected) as error:
             return error.reason
         return "ACCEPTED"
 

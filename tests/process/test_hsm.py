@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.config.file import load_config
-from controller.config.named_files import named_files
+from controller.config.named_files import list_referenced_files
 from controller.features.enrollment.renewal import ISSUES_BURST
 from controller.pki.key_store import AUTHORITY, KeyStore
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
@@ -144,7 +144,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
         controller.process.terminate()
         assert controller.process.wait(DEADLINE_S) == 0
 
-    for_backups = [each.path for each in named_files(load_config(settings))]
+    for_backups = [each.path for each in list_referenced_files(load_config(settings))]
     for path in filter(
         Path.is_file, (*for_backups, *federation.host_dir("global").rglob("*"), controller.log_path)
     ):

@@ -16,7 +16,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.sections import (
     ControllerConfig,
     ControllerSection,
@@ -108,7 +108,7 @@ async def replica(
         LogSection(endpoints=(endpoint,), lease_ttl_s=60.0),
     )
     async with (
-        running(config) as started,
+        run_replica(config) as started,
         grpc.aio.insecure_channel(config.listen.address) as channel,
     ):
         await started.replayed()

@@ -6,11 +6,11 @@ from typing import Any
 
 from google.protobuf import message_factory
 
-from controller.auth.methods import CONTRACT
+from controller.auth.methods import API_MODULES
 
 _METHODS = {
     method.name: (f"/{service.full_name}/{method.name}", method)
-    for module in CONTRACT
+    for module in API_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
     if method.name != "Connect"

@@ -9,7 +9,7 @@ from controller.auth.caller import Caller
 from controller.auth.client_identity import current_identity
 from controller.auth.identities import ClientIdentity, TokenIdentity
 from controller.auth.methods import METHODS
-from controller.auth.roles import BINDABLE, Role
+from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.access.link_check import check_link
 from controller.fleet.twin.fields import check_id, check_text
@@ -35,7 +35,7 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
 
     def check(self, spec: Any) -> None:
         """Checks a spec. Raises `InvalidWrite`."""
-        if spec.role not in BINDABLE:
+        if spec.role not in BINDABLE_ROLES:
             raise InvalidField("spec.role", "is required: viewer, operator, …")
         if not 1 <= len(spec.members) <= MAX_MEMBERS:
             raise InvalidField("spec.members", f"needs 1 to {MAX_MEMBERS}")

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attention.signals import HeldCertificate
 from controller.fleet.revocation.entries import RevokedCallers
@@ -39,7 +39,7 @@ class RevokedCallerMonitor:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.callers = RevokedCallers(now_ms)
 
-    def record(self, client: ClientIdentity, refusal: ClientRefused) -> None:
+    def record(self, client: ClientIdentity, refusal: ClientRejected) -> None:
         """Records a refused call, if the reason is a revocation or a retirement."""
         if refusal.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
             self.callers.take(client.domain, client.principal, str(refusal))

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from controller.config.file import load_config
-from controller.config.named_files import named_files
+from controller.config.named_files import list_referenced_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
@@ -39,7 +39,7 @@ async def rehearse(reader: BackupReader, directory: Path, progress: Progress) ->
         # Secrets are verified, but not written: the disk of the backups may have them only encrypted.
         files = [
             each._replace(path=scratch_dir / each.setting)
-            for each in named_files(config)
+            for each in list_referenced_files(config)
             if not each.is_secret
         ]
         await restore(reader, config, progress, files)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from controller.config.named_files import NamedFile, named_files
+from controller.config.named_files import ReferencedFile, list_referenced_files
 from controller.eventlog.archive.archived_log import ArchivedLog, gather
 from controller.eventlog.archive.directory import file_name
 from controller.eventlog.archive.segment import Segment, encode_segment, segment_of
@@ -178,9 +178,9 @@ class BackupMaker:
         """Reads the configuration and the files that it names. Returns what is left out."""
         omissions = []
         sources = self._sources
-        files = list(named_files(sources.replica.config))
+        files = list(list_referenced_files(sources.replica.config))
         if sources.configuration is not None:
-            files.insert(0, NamedFile("configuration", sources.configuration, False))
+            files.insert(0, ReferencedFile("configuration", sources.configuration, False))
         for setting, path, is_secret in files:
             is_replaced = self._is_for_replica and setting.startswith(_NOT_FOR_REPLICAS)
             if is_replaced or setting in self._files or not path.exists():

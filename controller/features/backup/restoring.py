@@ -14,7 +14,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from controller.config import moved
-from controller.config.named_files import KEY_DIRECTORY, MOVES_SETTING, NamedFile, named_files
+from controller.config.named_files import (
+    KEY_DIRECTORY,
+    MOVES_SETTING,
+    ReferencedFile,
+    list_referenced_files,
+)
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -55,9 +60,9 @@ class Restored:
     #: Number of commits that the log has beyond the backup. Above 0, the log was there before.
     later_commits: int = 0
     #: Files that the configuration names, and that were there already.
-    kept: list[NamedFile] = field(default_factory=list)
+    kept: list[ReferencedFile] = field(default_factory=list)
     #: Files that the configuration names, and that are neither there nor in the backup.
-    missing: list[NamedFile] = field(default_factory=list)
+    missing: list[ReferencedFile] = field(default_factory=list)
 
 
 def check(reader: BackupReader, progress: Progress) -> bytes | None:
@@ -82,7 +87,7 @@ def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerC
     for member in reader.members():
         if member.name == f"{FILES}{MOVES_SETTING}":
             data = member.content(MAX_FILE_BYTES)
-            after = moved.after_moves(config, moved.decode_moves(data, path))
+            after = moved.apply_moves(config, moved.decode_moves(data, path))
             if after.controller.domain == reader.manifest.domain:
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_durably(path, data)
@@ -94,7 +99,7 @@ async def restore(
     reader: BackupReader,
     config: ControllerConfig,
     progress: Progress,
-    files: Iterable[NamedFile] | None = None,
+    files: Iterable[ReferencedFile] | None = None,
 ) -> Restored:
     """Restores a backup that was verified. Raises `RestoreRefused`, `LogError`, `ConfigError`, `OSError`.
 
@@ -113,7 +118,7 @@ async def restore(
             existing_head = await log.store.create(head)
             if existing_head != head:
                 await _check_continues(log, existing_head, head, config)
-            destinations = named_files(config) if files is None else files
+            destinations = list_referenced_files(config) if files is None else files
             restored = await _Restore(config, destinations).run(reader, progress)
             restored.later_commits = existing_head.next_offset - head.next_offset
             await log.open(head.nonce)
@@ -150,7 +155,7 @@ def _forget_other_log(data_dir: Path, restored: Head) -> None:
 class _Restore:
     """Writes the members of a backup to where the configuration says."""
 
-    def __init__(self, config: ControllerConfig, files: Iterable[NamedFile]) -> None:
+    def __init__(self, config: ControllerConfig, files: Iterable[ReferencedFile]) -> None:
         data_dir = config.controller.data_dir
         self._archive = ArchiveDirectory(config.archive_directory)
         self._blobs = BlobStore(config.blob_directory)
@@ -196,7 +201,7 @@ class _Restore:
                 draft.append(piece, member.size)
             self._payloads.finish(draft, KEPT)
 
-    def _put_file(self, named_file: NamedFile, data: bytes) -> None:
+    def _put_file(self, named_file: ReferencedFile, data: bytes) -> None:
         if named_file.path.exists():
             self._restored.kept.append(named_file)
             return

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 from google.protobuf.message import Message
 
-from controller.auth.authorizer import DomainVisibility, sees_all
+from controller.auth.authorizer import DomainVisibility, is_always_visible
 from controller.auth.caller import Caller
 from controller.features.commands.targets import forecast, matching_nodes
 from controller.features.commands.waits import Forecaster
@@ -384,7 +384,10 @@ class _DeliveryView:
 
 
 def _view(
-    facts: Facts, command_id: str, also_in: Iterable[str] = (), sees: DomainVisibility = sees_all
+    facts: Facts,
+    command_id: str,
+    also_in: Iterable[str] = (),
+    sees: DomainVisibility = is_always_visible,
 ) -> command_pb2.Command:
     command = view_of(facts, command_id, also_in, sees)
     if command is None:

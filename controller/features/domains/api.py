@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from controller.auth.caller import Caller
-from controller.auth.scope import NOT_KNOWN
+from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.features.domains.authority_claims import claims_on
 from controller.features.domains.governance import check_unused, draft_retirement, write_domain
 from controller.features.domains.lag_api import controller_of, lag_message
@@ -374,7 +374,7 @@ class DomainMethods(Part):
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")
         parent = transferable(self._state, domain).parent
-        served = self._state.keys.domain_of(target) or NOT_KNOWN
+        served = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
         is_above = self._state.authority.is_within(domain, served)
         if not is_above and not self._replica.authorizer.sees(caller)(served):
             raise unknown_target(target)

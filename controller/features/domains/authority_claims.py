@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 
-from controller.auth.authorizer import sees_all
+from controller.auth.authorizer import is_always_visible
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import refs_of
@@ -87,7 +87,7 @@ def _claim(
 async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
-    walk = Walk(PastReader(replica), refs_of(key, replica.state.siblings(key)), sees_all)
+    walk = Walk(PastReader(replica), refs_of(key, replica.state.siblings(key)), is_always_visible)
     masters: list[str] = []
     with contextlib.suppress(OutOfReach):
         async for past in walk.events():

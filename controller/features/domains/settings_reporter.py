@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from controller.config.differences import Difference, differences
+from controller.config.differences import ConfigMismatch, find_config_mismatches
 from controller.pki.authority_files import authority_differences
 from controller.replica.replica import Replica
 from federation.state.state import Applied
@@ -18,7 +18,7 @@ class SettingsReporter:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._logged: list[Difference] = []
+        self._logged: list[ConfigMismatch] = []
 
     async def run(self) -> None:
         """Logs differences until cancelled."""
@@ -33,7 +33,7 @@ class SettingsReporter:
 
     def _report(self) -> None:
         config, state = self._replica.config, self._replica.state
-        found = [*differences(config, state), *authority_differences(config, state)]
+        found = [*find_config_mismatches(config, state), *authority_differences(config, state)]
         for each in found:
             if each not in self._logged:
                 fields = {"setting": each.setting, "reason": each.message}

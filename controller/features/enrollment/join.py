@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from google.protobuf.duration_pb2 import Duration
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.bound_keys import KeyNotBound
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
@@ -210,7 +210,7 @@ class JoinService(Part):
                 client = self._authenticator.of_presented(
                     request.certificate, self._issuer.recovery, withdrawn and withdrawn.certificate
                 )
-            except ClientRefused as error:
+            except ClientRejected as error:
                 if error.reason != Reason.EXPIRED.value:
                     raise
                 raise EnrollmentRefused(
@@ -342,7 +342,7 @@ class JoinService(Part):
             )
         try:
             yield
-        except (EnrollmentRefused, InvalidWrite, ClientRefused):
+        except (EnrollmentRefused, InvalidWrite, ClientRejected):
             self._failures.note(host, now_s)
             raise
 

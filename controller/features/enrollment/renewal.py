@@ -8,7 +8,7 @@ from datetime import timedelta
 import grpc
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
@@ -76,7 +76,7 @@ class Renewals:
         """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
 
         `user_life` is the lifetime for a user. Without it, only machines get a certificate.
-        Raises `EnrollmentRefused`, `ClientRefused`, `AuthorityNotHeld`, and the errors of the journal.
+        Raises `EnrollmentRefused`, `ClientRejected`, `AuthorityNotHeld`, and the errors of the journal.
         """
         identity, own_domain = client.identity, self._issuer.own_domain
         if identity.domain != own_domain:
@@ -218,7 +218,7 @@ def key_in(request: bytes) -> EllipticCurvePublicKey:
 
 
 def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:
-    """Raises `ClientRefused` unless the machine itself asks for the renewal, or a relay of its domain does."""
+    """Raises `ClientRejected` unless the machine itself asks for the renewal, or a relay of its domain does."""
     subject, requester_identity = (
         client.identity,
         requester.identity if requester is not None else None,
@@ -233,7 +233,7 @@ def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -
             if requester_identity is not None
             else "somebody without a certificate"
         )
-        raise ClientRefused(
+        raise ClientRejected(
             grpc.StatusCode.PERMISSION_DENIED,
             "IDENTITY_MISMATCH",
             f"{requester_name} asks for a certificate of {subject.principal}",

@@ -11,7 +11,7 @@ from functools import partial
 import grpc
 from google.protobuf.duration_pb2 import Duration
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
@@ -91,7 +91,7 @@ class TpmEnrollments(Part):
     ) -> join_pb2.EnrollByTpmResponse:
         """Verifies a proof, and binds its keys or lets it wait.
 
-        Raises `EnrollmentRefused`, `ClientRefused`, `ServiceError`, and the errors of issuer and journal.
+        Raises `EnrollmentRefused`, `ClientRejected`, `ServiceError`, and the errors of issuer and journal.
         """
         journal, claim = self._replica.journal(), Claim(request.claim)
         applicant = self._proved(claim, request, source)
@@ -157,7 +157,7 @@ class TpmEnrollments(Part):
         except KeyNotBound as refusal:
             if in_force(recorded_binding(self._state, said.node, self._own_domain)):
                 client = refusal.client
-        except (ClientRefused, EnrollmentRefused):
+        except (ClientRejected, EnrollmentRefused):
             return False  # A list or a token may admit the machine without it.
         return (
             client is not None

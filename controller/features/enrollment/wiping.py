@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.bound_keys import check_bound_key
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
@@ -51,7 +51,7 @@ class Wipes(Part):
         self._authenticator = authenticator
 
     def order(self, certificate: bytes) -> str:
-        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRefused`,
+        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRejected`,
         and `JournalClosed` on a replica that is not the leader.
         """
         self._replica.journal()
@@ -117,7 +117,7 @@ class Wipes(Part):
         former = withdrawn.certificate if withdrawn and withdrawn.stolen_ms is None else None
         try:
             client = self._authenticator.of_presented(certificate, MAX_RECOVERY, former)
-        except ClientRefused as refusal:
+        except ClientRejected as refusal:
             if refusal.reason != Reason.REVOKED.value or refusal.client is None:
                 raise
             client = refusal.client

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequenc
 from functools import partial
 from typing import Any
 
-from controller.auth.authorizer import DomainVisibility, sees_all
+from controller.auth.authorizer import DomainVisibility, is_always_visible
 from controller.auth.caller import Caller
 from controller.features.graph.grouped import GroupedGraph
 from controller.features.graph.grouped_impact import add_impacts
@@ -78,7 +78,11 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Adds the health of an edge."""
         edge = declared_edge(facts, resource.domain, subject)
         # Who may read the edge may know its health, also if one of its ends has moved out of its domain.
-        condition = self._reads(sees_all).evaluator.condition_of(edge) if edge is not None else None
+        condition = (
+            self._reads(is_always_visible).evaluator.condition_of(edge)
+            if edge is not None
+            else None
+        )
         if condition is not None:
             fill_health(resource.health, condition)
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from controller.auth.caller import Caller
-from controller.auth.client_identity import published_authorities
-from controller.auth.methods import method_of
+from controller.auth.client_identity import published_cas
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.moves.blockers import (
     MAX_NAMED,
@@ -86,7 +86,7 @@ class MoveMethods(Part):
             if found := list(self._blockers(move, changes, unable, context.proposal.wall_ms)):
                 raise WrongState(f"{source} cannot move now: {'; '.join(found)}", domain=source)
             if self._replica.credentials is not None:
-                move.authority = to_der(published_authorities(state, source)[0])
+                move.authority = to_der(published_cas(state, source)[0])
             moves.order(context.proposal, move)
 
         def show(facts: Facts, reply: Any) -> None:
@@ -178,7 +178,9 @@ class MoveMethods(Part):
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
         """Raises `AccessDenied`. Rights in one region are not enough: a move changes both."""
-        self._replica.authorizer.require(Role.DOMAIN_ADMIN, method_of(request), caller, ancestor)
+        self._replica.authorizer.require(
+            Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor
+        )
 
     def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
         """Returns the last move from or to a domain that the caller may see.
@@ -275,6 +277,6 @@ class MoveMethods(Part):
                 f"{move.source} would leave an approval requirement, which would release the unapproved changes of "
                 f"{', '.join(released)}: approve them, or undo them and approve that"
             )
-        if self._replica.credentials is not None and not published_authorities(state, move.source):
+        if self._replica.credentials is not None and not published_cas(state, move.source):
             yield f"{move.source} has no registered CA: add it with `souverixctl federation register-child --ca-cert`"
         yield from (each for each in rotations(state, move.parent) if each not in found)

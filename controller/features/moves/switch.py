@@ -13,7 +13,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from controller.config.moved import FILE_NAME, PastMove, after_moves, encode_moves, read_moves
+from controller.config.moved import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import controller_chain, successor_authority
 from controller.fleet.enrollment.errors import AuthorityNotHeld
@@ -142,7 +142,7 @@ def complete_switch(config: ControllerConfig) -> ControllerConfig:
     _move_files(list((prepared / keys.name).glob("*")), keys)
     _move_files([prepared / FILE_NAME], data_dir)
     shutil.rmtree(prepared)
-    return after_moves(config)
+    return apply_moves(config)
 
 
 def _move_files(paths: list[Path], directory: Path) -> None:

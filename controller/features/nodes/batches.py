@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from google.rpc import error_details_pb2
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of, response_to
+from controller.auth.methods import create_response, method_for_request
 from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
 from controller.errors.status import status_of
 from controller.features.nodes.writes import NodeWrite, creation_of, update_of
@@ -91,7 +91,7 @@ class NodeBatches(Part):
             raise InvalidField(
                 "items", f"holds {len(request.items)} items; a batch has 1 to {MAX_ITEMS}"
             )
-        reply = response_to(request)
+        reply = create_response(request)
         groups: dict[str, list[_Item]] = {}
         refusals: _Refusals = []
         first_of: dict[str, int] = {}
@@ -124,7 +124,7 @@ class NodeBatches(Part):
         with nullcontext() if is_atomic else partial_write("the batch"):
             await asyncio.gather(*(self._submit(request, caller, part, refusals) for part in parts))
         if not request.validate_only:
-            method = method_of(request)
+            method = method_for_request(request)
             await asyncio.gather(*(self._note_refusal(method, caller, *each) for each in refusals))
         return reply
 
@@ -141,7 +141,7 @@ class NodeBatches(Part):
                 validate_only=batch.validate_only,
                 durable_at=batch.durable_at,
             )
-        method = method_of(request)
+        method = method_for_request(request)
         refused: dict[str, FederationError] = {}
         repeated: dict[str, str] = {}
 

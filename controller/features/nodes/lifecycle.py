@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.writes import change_of, write_node
 from controller.fleet.attestation.record import verified_ms
@@ -86,7 +86,7 @@ class NodeLifecycle(Part):
         # role, so skipping the attestation needs it, too.
         if request.override_attestation or transition is Trigger.REPLACE_HARDWARE:
             part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
-            action = f"{method_of(request)} with {part}"
+            action = f"{method_for_request(request)} with {part}"
             self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
         return await write_node(self._replica, change, caller)
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.features.nodes.basic_view import fill_basic, keep_basic
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import Members, members_of
@@ -97,7 +97,9 @@ class NodeReads(Part):
             facts = await facts_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
             if (past_home := home_of(facts, subject)) is not None:
-                self._replica.authorizer.check_domain(method_of(request), caller, past_home.domain)
+                self._replica.authorizer.check_domain(
+                    method_for_request(request), caller, past_home.domain
+                )
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):

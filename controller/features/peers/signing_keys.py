@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Sequence
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
-from controller.auth.scope import NOT_KNOWN, root_of
+from controller.auth.methods import method_for_request
+from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
 from controller.eventlog.errors import LogError
 from controller.features.peers.key_rotation import KeyRotation
 from controller.fleet.facts import Facts
@@ -150,7 +150,7 @@ class SigningKeyService(Part):
         self, request: signing_key_pb2.PublishRootChainRequest, caller: Caller
     ) -> signing_key_pb2.PublishRootChainResponse:
         """Publishes the successors in a chain that are not published yet."""
-        domain = root_of(self._state, self._replica.config.controller.domain)
+        domain = find_root_domain(self._state, self._replica.config.controller.domain)
         published_count = 0
 
         def decide(context: WriteContext) -> None:
@@ -202,8 +202,10 @@ class SigningKeyService(Part):
         check_text(request.reason, "reason")
         state, controller = self._state, request.controller
         served = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
-        self._replica.authorizer.check_domain(method_of(request), caller, served or NOT_KNOWN)
-        return domain_below(state, root_of(state, self._own_domain), controller)
+        self._replica.authorizer.check_domain(
+            method_for_request(request), caller, served or UNKNOWN_DOMAIN
+        )
+        return domain_below(state, find_root_domain(state, self._own_domain), controller)
 
 
 async def valid_positions(

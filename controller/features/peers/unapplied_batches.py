@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
@@ -60,7 +60,7 @@ class UnappliedBatchMethods(Part):
         if not request.reason:
             raise InvalidField("reason", "is required: it is what the audit log will say")
         domain = _domain_in(request.name)
-        self._replica.authorizer.check_domain(method_of(request), caller, domain)
+        self._replica.authorizer.check_domain(method_for_request(request), caller, domain)
 
         def decide(context: WriteContext) -> None:
             batch = _batch_named(self._state, request.name)

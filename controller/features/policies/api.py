@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.reads import snapshot_of
 from controller.features.policies.advice import advise
@@ -190,7 +190,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     def _access(self, request: Any, caller: Caller, domains: set[str]) -> Access:
         """Returns what a plan for edits in `domains` may reveal. Raises `AccessDenied` unless all are readable."""
         authorizer = self._replica.authorizer
-        require_viewer = partial(authorizer.require, Role.VIEWER, method_of(request), caller)
+        require_viewer = partial(
+            authorizer.require, Role.VIEWER, method_for_request(request), caller
+        )
         for each in sorted(domains):
             require_viewer(each)
         may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, each) for each in domains)
@@ -217,7 +219,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
             shown = policies_of_node(state, domain, request.name) if is_operator else []
             for each in (*assumed, *(p for p in effective.policies if p not in shown)):
-                authorizer.require(Role.VIEWER, method_of(request), caller, each.domain)
+                authorizer.require(Role.VIEWER, method_for_request(request), caller, each.domain)
         return reply
 
 

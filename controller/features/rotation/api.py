@@ -14,7 +14,7 @@ from cryptography import x509
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, current_identity
 from controller.auth.identities import ClientIdentity
-from controller.auth.methods import method_of, response_to
+from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
 from controller.features.rotation import phases
 from controller.features.rotation.people import People
@@ -189,14 +189,16 @@ class RotationService(Part):
         table, domain = self._state.authority, self._known(request.domain)
         parent = table.records[domain].parent
         if not parent:
-            self._replica.authorizer.require(Role.FLEET_ADMIN, method_of(request), caller, domain)
+            self._replica.authorizer.require(
+                Role.FLEET_ADMIN, method_for_request(request), caller, domain
+            )
         writer = delivering_controller(table, parent or domain)
         if writer and writer != self._state.controller:
             self._replica.journal()
             sent = request.SerializeToString()
-            reply = response_to(request)
+            reply = create_response(request)
             reply.ParseFromString(
-                await self._forwarder.forward(writer, method_of(request), sent, caller)
+                await self._forwarder.forward(writer, method_for_request(request), sent, caller)
             )
             return reply
         # A forwarded call is of somebody above, whose certificate this rotation does not concern.

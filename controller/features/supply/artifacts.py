@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
 from controller.features.supply.fields import (
@@ -301,7 +301,10 @@ class DocumentUploads(Part):
                 f"storing an {noun} here, and not at the master-of-record of the artifact's domain,"
             )
             authorizer.require(
-                Role.OPERATOR, f"{method_of(request)} for {action}", caller, self._own_domain
+                Role.OPERATOR,
+                f"{method_for_request(request)} for {action}",
+                caller,
+                self._own_domain,
             )
         return owner_of_upload(self._replica, domain)
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 import grpc
 
 from controller.auth.caller import Caller
-from controller.auth.methods import METHODS, method_of
+from controller.auth.methods import METHODS, method_for_request
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
@@ -45,7 +45,7 @@ UPLOAD_SILENCE_S = 30.0
 #: then one every so many seconds. Beyond that, they get the whole payload.
 DELTA_BURST, DELTA_INTERVAL_S = 24, 60.0
 
-_MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
+_MACHINES = METHODS[method_for_request(payload_pb2.DownloadPayloadRequest())].machines
 
 
 class PayloadMethods(Part):

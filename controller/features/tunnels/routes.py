@@ -7,7 +7,7 @@ from typing import NamedTuple
 from grpc import StatusCode
 
 from controller.auth.caller import Caller
-from controller.auth.scope import NOT_KNOWN
+from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.errors.exceptions import AccessDenied, DataKept
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
@@ -46,10 +46,10 @@ class Routes:
         self._own = host.config.controller
 
     def domain_of(self, node: str) -> str:
-        """Returns the domain in which a node lives, or `NOT_KNOWN`."""
+        """Returns the domain in which a node lives, or `UNKNOWN_DOMAIN`."""
         home = home_of(self._state, f"nodes/{node}")
         if home is None or not exists(self._state, home.domain, f"nodes/{node}"):
-            return NOT_KNOWN
+            return UNKNOWN_DOMAIN
         return home.domain
 
     def next_hop(self, request: TunnelRequest, caller: Caller) -> NextHop:

@@ -11,7 +11,7 @@ import hashlib
 import time
 from typing import NoReturn
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import binding_of
@@ -385,7 +385,7 @@ def check_key_binding(
         client = authenticator.of_certificate(to_pem([certificate]))
     except CertificateRefused as error:
         raise KeyBindingRefused(error.reason.value, str(error)) from error
-    except ClientRefused as error:
+    except ClientRejected as error:
         raise KeyBindingRefused(error.reason, str(error)) from error
     key = certificate.public_key()
     signature = binding.signature

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts, Home, home_of
@@ -91,7 +91,7 @@ class FactChange(NamedTuple, Generic[B]):
         """Raises `AccessDenied` unless the caller has a role. `action` is a phrase such as "writing a policy"."""
         if not self.has_role(role, domain):
             self.authorizer.require(
-                role, f"{method_of(self.request)} ({action})", self.caller, domain
+                role, f"{method_for_request(self.request)} ({action})", self.caller, domain
             )
 
     def once(self, key: Hashable, compute: Callable[[], T]) -> T:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from controller.auth.authorizer import DomainVisibility
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
-from controller.auth.scope import root_of
+from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, home_of, state_of
@@ -38,7 +38,7 @@ _OUT_OF_SERVICE: Final = (
 def check_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> None:
     """Refuses to give or take a role that the caller does not have. Raises `AccessDenied`, `InvalidWrite`."""
     domain, specs = change.key.domain, [s for s in (change.old, change.new) if s is not None]
-    root = root_of(change.after.state, change.after.identity.domain)
+    root = find_root_domain(change.after.state, change.after.identity.domain)
     if domain != root and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
             f"fleet-admin is bound in the root domain only; over {domain} and below it is domain-admin",
@@ -85,7 +85,9 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     home = change.former_home
     for domain in (home.domain, change.written.domain) if home is not None else ():
         if domain != change.key.domain:
-            change.authorizer.check_domain(method_of(change.request), change.caller, domain)
+            change.authorizer.check_domain(
+                method_for_request(change.request), change.caller, domain
+            )
             check_domain(change.after, domain)
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
+from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.facts import Facts, exists
@@ -219,7 +219,9 @@ class RuleCheck:
             # A new domain has its place in the tree only once it is committed.
             domain = DOMAIN_SPEC.require(proposal, domain, key.subject).parent
         if (role, domain) not in self._granted:
-            action = f"{method_of(self._request)} (writing the {key.aspect} of {key.subject})"
+            action = (
+                f"{method_for_request(self._request)} (writing the {key.aspect} of {key.subject})"
+            )
             self._authorizer.require(role, action, self._caller, domain)
             self._granted.add((role, domain))
 

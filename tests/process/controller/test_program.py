@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from controller.auth.methods import CONTRACT
+from controller.auth.methods import API_MODULES
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.replica.data_format import DATA_FORMAT
 from souverix.v1 import node_pb2
@@ -87,7 +87,7 @@ def test_every_service_is_served_and_told_of_by_reflection_and_health(
         ours = [name for name in told if name.startswith("souverix.")]
         assert set(ours) == {
             service.full_name
-            for file in CONTRACT
+            for file in API_MODULES
             for service in file.DESCRIPTOR.services_by_name.values()
             if service.name != "JoinService"
         }

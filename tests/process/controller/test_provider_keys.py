@@ -13,7 +13,7 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.provider_keys import FETCH_INTERVAL_S, MIN_PAUSE_S, FetchedKeys
 from controller.features.attention.probes.credentials import check_provider_keys
@@ -41,7 +41,7 @@ class Site:
         token = self.provider.keys.token("alice", iss=self.provider.issuer, key_id=key_id)
         try:
             self.people.of_token(token)
-        except ClientRefused as refused:
+        except ClientRejected as refused:
             return refused.code
         return grpc.StatusCode.OK
 
@@ -109,7 +109,7 @@ async def test_a_withdrawn_key_ends_by_itself(
         clock.block(seconds=6)
 
         def is_refused() -> bool:
-            with contextlib.suppress(ClientRefused):
+            with contextlib.suppress(ClientRejected):
                 return not site.people.of_token(token)
             return True
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
@@ -72,7 +72,7 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
     zone = MemoryController("edge-a1-control", ZONE, Ed25519Signer.load(laid_out.root_key))
     known_invalidations: KnownInvalidations | None = None
     try:
-        async with running(config) as replica:
+        async with run_replica(config) as replica:
             await until(lambda: is_leader_of_root(replica), "leadership")
             journal = replica.journal()
             await journal.submit(lambda p: declare(p, zone))
@@ -93,13 +93,13 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
     assert answers == ["sealed"]
     assert known_invalidations is not None
 
-    async with running(config, known_invalidations) as replica:
+    async with run_replica(config, known_invalidations) as replica:
         await until(lambda: is_leader_of_root(replica), "leadership")
         state: State = replica.state
         assert state.winner(POLICY) is None
         assert state.validity.is_final
     # From now on what is kept beside the log says the same.
-    async with running(config) as replica:
+    async with run_replica(config) as replica:
         await until(lambda: is_leader_of_root(replica), "leadership")
         assert replica.state.winner(POLICY) is None
     # Without it, a process finds the same in the log, and begins anew at the same addresses.

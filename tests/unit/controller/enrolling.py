@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
@@ -93,7 +93,7 @@ def laid_out(directory: Path, **options: Any) -> LocalFederation:
 async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
     """Runs the controller."""
     async with (
-        running(load_config(federation.config_path(DOMAIN))) as replica,
+        run_replica(load_config(federation.config_path(DOMAIN))) as replica,
         open_channel(federation.address(DOMAIN), (), federation.client_tls(DOMAIN)) as channel,
     ):
         await until(lambda: replica.is_leader, "the leadership")

@@ -23,7 +23,7 @@ import grpc
 from google.protobuf import json_format, message_factory
 from google.protobuf.message import Message
 
-from controller.auth.methods import CONTRACT
+from controller.auth.methods import API_MODULES
 from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
@@ -69,7 +69,7 @@ PINNED_VERSION = "1-pinned"
 #: The methods that people may call, by name.
 METHODS = {
     method.name: method
-    for module in CONTRACT
+    for module in API_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
     if service.full_name.startswith("souverix.v1.")

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.supply.sboms.index import LiveSboms
@@ -27,7 +27,7 @@ from tools.lab.waiting import DEADLINE_S, until
 async def live(federation: LocalFederation, *leader_tasks: LeaderTask) -> None:
     """Lives as the process does, until something ends it."""
     async with asyncio.timeout(DEADLINE_S):
-        async with running(load_config(federation.config_path("global"))) as replica:
+        async with run_replica(load_config(federation.config_path("global"))) as replica:
             for leader_task in leader_tasks:
                 replica.run_on_leader(leader_task)
             await asyncio.Event().wait()
@@ -115,7 +115,7 @@ async def test_a_wrong_configuration_is_refused_with_the_place(
 
 async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalFederation) -> None:
     before = asyncio.all_tasks()
-    async with running(load_config(laid_out.config_path("global"))):
+    async with run_replica(load_config(laid_out.config_path("global"))):
         pass
     await asyncio.sleep(0)
     left = {task for task in asyncio.all_tasks() - before if not task.done()}
@@ -137,7 +137,7 @@ async def test_leader_tasks_end_although_a_slow_stop_is_cancelled_again(
         await asyncio.Event().wait()
 
     with patch.object(Journal, "close", close_slowly):
-        async with running(load_config(laid_out.config_path("global"))) as replica:
+        async with run_replica(load_config(laid_out.config_path("global"))) as replica:
             replica.run_on_leader(leader_task)
             await until(lambda: leader_tasks, "the leader task")
     assert leader_tasks[0] not in asyncio.all_tasks()
@@ -175,10 +175,10 @@ async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
     """Otherwise each start would read every node, and push those in use out of memory."""
     config = load_config(laid_out.config_path("global"))
     ids = node_ids(10)
-    async with running(config) as replica:
+    async with run_replica(config) as replica:
         await until(lambda: replica.is_leader and replica.state.authority.records, "the genesis")
         await create_nodes(laid_out.address("global"), ids)
     with patch.object(LiveSboms, "claim_of", autospec=True, side_effect=LiveSboms.claim_of) as look:
-        async with running(config) as replica:
+        async with run_replica(config) as replica:
             await until(lambda: replica.is_leader and look.call_count >= len(ids), "the search")
             assert not [node for node in ids if replica.state.table.hot("global", f"nodes/{node}")]

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidWrite
@@ -104,7 +104,7 @@ async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         address = federation.address("global")
         async with (
-            running(load_config(federation.config_path("global"))) as replica,
+            run_replica(load_config(federation.config_path("global"))) as replica,
             AsyncClient(Context(server=address)) as client,
         ):
             operated = Operated(replica, address)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import utc_now
@@ -32,7 +32,7 @@ async def operated(tmp_path: Path) -> AsyncIterator[Operated]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         path = federation.config_path("global")
         path.write_text(f'{path.read_text()}\n[access]\nmode = "enforce"\nadmins = ["{ADMIN}"]\n')
-        async with running(load_config(path)) as replica:
+        async with run_replica(load_config(path)) as replica:
             found = Operated(replica, federation.address("global"))
             async with asyncio.timeout(DEADLINE_S):
                 # Served, and the federation has begun.

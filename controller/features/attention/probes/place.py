@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.config.differences import differences
+from controller.config.differences import find_config_mismatches
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
@@ -28,7 +28,7 @@ CONFIG_MISMATCH = AttentionKind(
 def probe_settings(context: ProbeContext) -> Iterator[Condition]:
     """Yields the settings of this replica that differ from the log."""
     config, state = context.replica.config, context.replica.state
-    for each in (*differences(config, state), *authority_differences(config, state)):
+    for each in (*find_config_mismatches(config, state), *authority_differences(config, state)):
         yield Condition(
             CONFIG_MISMATCH,
             context.domain,

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from controller.auth.authorizer import Authorizer, sees_all
+from controller.auth.authorizer import Authorizer, is_always_visible
 from controller.auth.roles import Role
 from controller.features.nodes import history as node_history
 from controller.fleet.revisions.history import PolicyHistory
@@ -51,7 +51,7 @@ def _tokens_name_any_event() -> Iterator[None]:
         return past and past._replace(ref=ref)
 
     def walk(reader: Any, starts: Any, sees: Any) -> Any:
-        return Walk(reader, starts, sees_all)
+        return Walk(reader, starts, is_always_visible)
 
     with (
         patch.object(node_past.PastReader, "event", event),

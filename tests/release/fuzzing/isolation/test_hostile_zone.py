@@ -29,7 +29,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from controller.auth.bindings import Principal
-from controller.auth.methods import READ_METHODS, method_of
+from controller.auth.methods import READ_METHODS, method_for_request
 from controller.auth.roles import Role
 from tests.release.fuzzing.isolation.guesses import (
     FOREIGN_DIGESTS,
@@ -379,7 +379,7 @@ class HostileZone(RuleBasedStateMachine):
         if (
             currently_in_test_context()
             and not answer.refusal
-            and method_of(request) not in READ_METHODS
+            and method_for_request(request) not in READ_METHODS
         ):
             note(told)
         assert MARK not in answer.text, told

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import (
     CertificateAuthenticator,
 )
@@ -74,7 +74,7 @@ class Region:
             self.authenticator.note(writer.last_applied)
 
     def refusal(self, shown: Credentials | None) -> str:
-        with pytest.raises(ClientRefused) as refused:
+        with pytest.raises(ClientRejected) as refused:
             self.authenticator.of_call(SecuredCall(shown))
         return refused.value.reason
 

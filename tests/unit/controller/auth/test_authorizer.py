@@ -9,9 +9,9 @@ from google.protobuf import descriptor_pool, message_factory
 
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
-from controller.auth.methods import METHODS, Rule
-from controller.auth.roles import BINDABLE, Role
-from controller.auth.scope import ScopeRule, updated
+from controller.auth.methods import METHODS, AccessRule
+from controller.auth.roles import BINDABLE_ROLES, Role
+from controller.auth.scope import ScopeRule, updated_resource
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
@@ -66,14 +66,14 @@ def request_of(method: str, domain: str) -> Any:
     return request
 
 
-def fill(request: Any, rule: Rule, domain: str) -> None:
+def fill(request: Any, rule: AccessRule, domain: str) -> None:
     match rule.scope:
         case ScopeRule.DOMAIN | ScopeRule.LISTED:
             request.domain = domain
         case ScopeRule.NAME:
             request.name = f"domains/{domain}"
         case ScopeRule.UPDATED:
-            updated(request).name = f"domains/{domain}"
+            updated_resource(request).name = f"domains/{domain}"
         case ScopeRule.NODE:
             request.node = "n1"
         case ScopeRule.NAME_AND_DOMAIN:
@@ -113,7 +113,7 @@ def alice(issued_by: str = "", via: tuple[str, ...] = ()) -> Caller:
 STANDING_ALONE = (Role.LOG_READER, Role.PORT_FORWARDER)
 
 
-@pytest.mark.parametrize("role", [None, *BINDABLE])
+@pytest.mark.parametrize("role", [None, *BINDABLE_ROLES])
 def test_every_role_at_every_method(federation: Federation, role: Role | None) -> None:
     if role is not None:
         federation.bind("user:alice", role, ROOT if role is Role.FLEET_ADMIN else REGION)

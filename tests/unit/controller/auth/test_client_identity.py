@@ -10,12 +10,12 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import (
     check_client,
     current_client,
-    is_secured,
-    serving,
+    identity_scope,
+    uses_tls,
 )
 from controller.rpc.calls import caller_of
 from federation.state.retirement import retirement_key
@@ -57,7 +57,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
                 shown = tree.leaf(domain, Kind.USER, "alice", authority=authority).read()
                 try:
                     found.append(bool(region.authenticator.of_call(SecuredCall(shown))))
-                except ClientRefused as refusal:
+                except ClientRejected as refusal:
                     found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
 
@@ -139,7 +139,7 @@ def test_no_certificate_is_refused(region: Region) -> None:
 async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> None:
     client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     region.now = client.not_after - timedelta(seconds=0.05)
-    with pytest.raises(ClientRefused) as refused:
+    with pytest.raises(ClientRejected) as refused:
         async with region.authenticator.track(client):
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_EXPIRED"
@@ -150,7 +150,7 @@ async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: 
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     zone = region.authenticator.of_call(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
     own = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
-    with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
             region.state_authority("edge-zone-a1")
             await asyncio.Event().wait()
@@ -163,10 +163,10 @@ async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: 
 
     def check(found: Any) -> None:
         if found.identity.name in refused_names:
-            raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "made up here")
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "made up here")
 
     region.authenticator.checks.append(check)
-    with pytest.raises(ClientRefused, match="made up here"):  # noqa: PT012 as above
+    with pytest.raises(ClientRejected, match="made up here"):  # noqa: PT012 as above
         async with region.authenticator.track(client):
             refused_names.add("alice")
             region.authenticator.recheck()
@@ -184,8 +184,8 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
     region: Region,
 ) -> None:
     call: Any = SecuredCall(leaf(region, "region-a"))
-    assert is_secured(call)
-    with serving(region.authenticator.of_call(call)):
+    assert uses_tls(call)
+    with identity_scope(region.authenticator.of_call(call)):
         caller = caller_of(call)
     assert (caller.principal, caller.issued_by) == ("user:alice", "region-a")
     assert current_client() is None
@@ -195,14 +195,14 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
 def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
     shown = leaf(region, "region-a", Kind.RELAY, "r1")
-    with serving(region.authenticator.of_call(SecuredCall(shown))):
+    with identity_scope(region.authenticator.of_call(SecuredCall(shown))):
         check_client(Kind.RELAY, "r1", "region-a")
         for claim in (
             (Kind.RELAY, "r2", "region-a"),
             (Kind.NODE, "r1", "region-a"),
             (Kind.RELAY, "r1", "region-b"),
         ):
-            with pytest.raises(ClientRefused) as refused:
+            with pytest.raises(ClientRejected) as refused:
                 check_client(*claim)
             assert refused.value.reason == "IDENTITY_MISMATCH"
 
@@ -211,7 +211,7 @@ def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None
 
 
 def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
-    with pytest.raises(ClientRefused) as refused:
+    with pytest.raises(ClientRejected) as refused:
         region.authenticator.of_presented(to_der(shown.leaf), within)
     return refused.value.reason
 
@@ -253,7 +253,7 @@ def test_further_checks_are_made_of_what_is_sent(region: Region) -> None:
     """As of a revocation, which must end renewals, too."""
 
     def refuse(client: Any) -> None:
-        raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", client.fingerprint)
+        raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", client.fingerprint)
 
     node = leaf(region, "region-a", Kind.NODE, "n1")
     region.authenticator.checks.append(refuse)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from controller.auth.methods import CONTRACT, METHODS
+from controller.auth.methods import API_MODULES, METHODS
 from controller.auth.roles import Role
 from controller.auth.scope import ScopeRule
 
 SERVED = {
     f"/{service.full_name}/{method.name}": method
-    for module in CONTRACT
+    for module in API_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }

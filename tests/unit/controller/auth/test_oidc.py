@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from controller.auth import oidc as module
-from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import check_client, current_client, serving
+from controller.auth.active_calls import ClientRejected
+from controller.auth.client_identity import check_client, current_client, identity_scope
 from controller.auth.oidc import OidcAuthenticator
 from controller.rpc.calls import caller_of
 from controller.scheduling.steady_clock import utc_now
@@ -62,7 +62,7 @@ class Listener:
         return self.provider.token(name, at=self.now, **said)
 
     def refusal(self, *metadata: tuple[str, str | bytes]) -> str:
-        with pytest.raises(ClientRefused) as refused:
+        with pytest.raises(ClientRejected) as refused:
             self.people.of_call(Call(*metadata))
         return refused.value.reason
 
@@ -80,7 +80,7 @@ def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
     listener: Listener,
 ) -> None:
     call: Any = Call(shown(listener.token()))
-    with serving(listener.people.of_call(call)):
+    with identity_scope(listener.people.of_call(call)):
         caller = caller_of(call)
     assert (caller.principal, caller.issued_by, caller.groups) == (
         "oidc:alice@corp",
@@ -113,9 +113,9 @@ def test_a_token_is_judged_anew_when_it_has_ended(listener: Listener) -> None:
 
 def test_a_token_is_no_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
-    with serving(listener.people.of_call(Call(shown(listener.token("n1"))))):
+    with identity_scope(listener.people.of_call(Call(shown(listener.token("n1"))))):
         for ask in (current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
-            with pytest.raises(ClientRefused) as refused:
+            with pytest.raises(ClientRejected) as refused:
                 ask()
             assert refused.value.reason == "CERTIFICATE_MISSING"
 
@@ -123,7 +123,7 @@ def test_a_token_is_no_certificate(listener: Listener) -> None:
 async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> None:
     bearer = listener.people.of_call(Call(shown(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
-    with pytest.raises(ClientRefused) as refused:
+    with pytest.raises(ClientRejected) as refused:
         async with listener.people.track(bearer):
             await asyncio.Event().wait()
     assert refused.value.reason == "TOKEN_EXPIRED"
@@ -142,7 +142,7 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
         while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
     new = listener.people.of_call(Call(shown(listener.token(key_id="k2"))))
-    with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
             listener.provider.write(listener.keys)

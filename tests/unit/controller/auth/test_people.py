@@ -11,10 +11,10 @@ import grpc
 import jwt
 import pytest
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
-from controller.auth.people import PeopleAuthenticator
+from controller.auth.people import UserAuthenticator
 from souverix.trust.certificate_tokens import MAX_LIFE, sign_token
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
@@ -42,13 +42,13 @@ class Region:
         held = ReloadedCredentials(tree.controller("region-a"))
         state = controller_below(root_controller(), "region-a-control", "region-a").state
         self.certificates = CertificateAuthenticator(held, state, lambda: self.now)
-        self.people = PeopleAuthenticator(self.certificates, None, "region-a", lambda: self.now)
+        self.people = UserAuthenticator(self.certificates, None, "region-a", lambda: self.now)
 
     def leaf(self, domain: str = "region-a", kind: Kind = Kind.USER) -> Credentials:
         return self.tree.leaf(domain, kind, "alice").read()
 
     def refusal(self, token: str) -> str:
-        with pytest.raises(ClientRefused) as refused:
+        with pytest.raises(ClientRejected) as refused:
             self.people.of_call(Call(token))
         return refused.value.reason
 
@@ -82,7 +82,7 @@ def test_machines_and_strangers_are_refused(region: Region) -> None:
 
 def test_a_token_is_refused_with_its_certificate(region: Region) -> None:
     def revoke(_: ClientIdentity) -> None:
-        raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "CERTIFICATE_REVOKED", "")
+        raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "CERTIFICATE_REVOKED", "")
 
     token = sign_token(region.leaf(), "region-a", region.now)
     region.certificates.checks.append(revoke)

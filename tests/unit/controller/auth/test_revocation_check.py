@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from controller.auth import client_identity
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
@@ -141,7 +141,7 @@ def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
     shown = watched.node()
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(
-        ClientRefused, match=r"node:n1 .* was revoked at .* by user:admin: lost"
+        ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost"
     ) as refused:
         watched.call(shown)
     assert refused.value.client is not None
@@ -151,7 +151,7 @@ def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
 async def test_a_call_that_goes_on_ends_when_its_certificate_is_revoked(watched: Watched) -> None:
     mine, other = watched.call(watched.node()), watched.call(watched.node("n2"))
     authenticator = watched.region.authenticator
-    with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with asyncio.timeout(60), authenticator.track(other), authenticator.track(mine):
             watched.revoke(ZONE, fingerprint=mine.fingerprint)
             await asyncio.Event().wait()
@@ -185,10 +185,10 @@ def test_a_certificate_that_was_shown_to_another_is_judged_the_same(watched: Wat
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
     assert authenticator.of_certificate(b"words before it\n" + pem).identity.name == "n1"
     for refused in (b"", b"none", shown.chain_pem):
-        with pytest.raises(ClientRefused):
+        with pytest.raises(ClientRejected):
             authenticator.of_certificate(refused)
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
-    with pytest.raises(ClientRefused) as found:
+    with pytest.raises(ClientRejected) as found:
         authenticator.of_certificate(pem)
     assert found.value.reason == "CERTIFICATE_REVOKED"
 
@@ -213,11 +213,11 @@ def test_what_was_renewed_from_a_revoked_certificate_is_revoked_with_it(watched:
     assert watched.call(first), "it came before the one that is revoked"
     assert watched.call(other)
     with pytest.raises(
-        ClientRefused, match=r"was renewed from one that was revoked at .* by user:admin: lost"
+        ClientRejected, match=r"was renewed from one that was revoked at .* by user:admin: lost"
     ) as refused:
         watched.call(third)
     assert refused.value.metadata["revocation"].endswith(fingerprint(second.leaf))
-    with pytest.raises(ClientRefused, match=r"zone-a1 was revoked at .*"):
+    with pytest.raises(ClientRejected, match=r"zone-a1 was revoked at .*"):
         watched.call(second)
 
 
@@ -279,7 +279,7 @@ async def calls(
     monkeypatch.setattr(sliced_scan, "SLICE_SIZE", SLICE_SIZE)
 
     async def call(name: str) -> str:
-        with pytest.raises(ClientRefused) as refused:
+        with pytest.raises(ClientRejected) as refused:
             async with watched.region.authenticator.track(watched.call(watched.node(name))):
                 await asyncio.Event().wait()
         return refused.value.reason

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from controller.config import sections
 from controller.config.file import load_config
-from controller.config.named_files import named_files
+from controller.config.named_files import list_referenced_files
 
 KEY = "ab" * 32
 CONFIG = f"""
@@ -47,7 +47,7 @@ secret_file = "hook-secret"
 def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(CONFIG)
-    named = {each.setting: each for each in named_files(load_config(path))}
+    named = {each.setting: each for each in list_referenced_files(load_config(path))}
     declared = re.findall(
         r"#: (?:PEM file|JSON file|File |The signed genesis)[^\n]*\n(?:    #:[^\n]*\n)*    (\w+):",
         "".join(path.read_text() for path in Path(sections.__file__).parent.glob("*.py")),
@@ -64,7 +64,7 @@ def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
 def test_a_certificate_beside_its_key_is_secret(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(re.sub("tls = .*", 'tls = { directory = "tls" }', CONFIG))
-    named = {each.setting: each for each in named_files(load_config(path))}
+    named = {each.setting: each for each in list_referenced_files(load_config(path))}
     assert named["tls.certificate"].is_secret
     assert named["tls.certificate"].path == Path("tls/identity.pem")
     assert "tls.key" not in named

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.auth.active_calls import ClientRefused
+from controller.auth.active_calls import ClientRejected
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling import sliced_scan
 from controller.scheduling.steady_clock import utc_now
@@ -388,7 +388,7 @@ async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_wit
 
     def check(client: Any) -> None:
         if client.fingerprint == withdrawn:
-            raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
 
     served.host.authenticator.checks.append(check)
     served.host.authenticator.recheck()

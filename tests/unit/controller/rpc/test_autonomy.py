@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controller.app import FEATURES
-from controller.auth.authorizer import sees_all
+from controller.auth.authorizer import is_always_visible
 from controller.features.peers.site import site_of
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
@@ -219,7 +219,7 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
 
 async def test_a_site_tells_what_it_may_decide_now(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    told = site_of(pair.here.replica, sees_all).autonomy
+    told = site_of(pair.here.replica, is_always_visible).autonomy
     assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
 
 

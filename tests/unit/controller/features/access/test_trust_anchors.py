@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from controller.app import running
-from controller.auth.client_identity import published_authorities
+from controller.app import run_replica
+from controller.auth.client_identity import published_cas
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_missing
@@ -56,7 +56,7 @@ class Top:
 
     def known(self, domain: str) -> list[str]:
         """Serial numbers of the stated certificates, in their order."""
-        stated = published_authorities(self.replica.state, domain)
+        stated = published_cas(self.replica.state, domain)
         return [f"{certificate.serial_number:x}" for certificate in stated]
 
     def statements(self) -> int:
@@ -72,7 +72,7 @@ def serials(*authorities: Authority) -> list[str]:
 async def top(tmp_path: Path) -> AsyncIterator[Top]:
     federation = LocalFederation(tmp_path, PLANS, setup=Setup.OFFLINE_CA)
     federation.lay_out()
-    async with running(load_config(federation.config_path(ROOT))) as replica:
+    async with run_replica(load_config(federation.config_path(ROOT))) as replica:
         found = Top(federation, replica)
         await until(lambda: found.statements() == len(PLANS), "what the files say at the start")
         yield found

@@ -6,14 +6,14 @@ from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from controller.auth.methods import CONTRACT, READ_METHODS
+from controller.auth.methods import API_MODULES, READ_METHODS
 from souverix.v1 import audit_pb2
 from tests.unit.controller.field_behavior import check_output_only, check_required
 from tools.lab.stubs import Stub
 
 METHODS = {
     method.name: method
-    for module in CONTRACT
+    for module in API_MODULES
     if module.DESCRIPTOR.package == "souverix.v1"
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods

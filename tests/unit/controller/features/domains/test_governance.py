@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.differences import differences
+from controller.config.differences import find_config_mismatches
 from controller.config.upstream import SyncSection
 from controller.sync.autonomy import is_bound
 from federation.errors import EtagMismatch, InvalidWrite, WrongState
@@ -75,7 +75,7 @@ async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_
     await until(lambda: "zone" in top.state.authority.records, "the declaration")
     await update(top, autonomy=full_autonomy())
     await zone.receive_from(top)
-    [difference] = differences(zone.config, zone.state)
+    [difference] = find_config_mismatches(zone.config, zone.state)
     assert "is manual, and the log says continuous; the setting counts" in difference.message
 
     await update(top, sync=CONTINUOUS)
@@ -83,7 +83,7 @@ async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_
     await zone.receive_from(top)
 
     await until(zone.session_up, "the link")
-    assert "the log counts" in differences(zone.config, zone.state)[0].message
+    assert "the log counts" in find_config_mismatches(zone.config, zone.state)[0].message
 
 
 async def test_a_setting_that_differs_from_the_log_is_reported(
@@ -99,7 +99,9 @@ async def test_a_setting_that_differs_from_the_log_is_reported(
     assert caplog.messages.count("a setting differs from the log") == 1
 
     await update(tree["global"], sync={"batch_size": 7})
-    await until(lambda: not differences(zone.config, zone.state), "the log to match the setting")
+    await until(
+        lambda: not find_config_mismatches(zone.config, zone.state), "the log to match the setting"
+    )
 
 
 async def test_a_change_that_could_have_no_effect_is_refused(tree: Tree) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.auth.client_identity import published_authorities
+from controller.auth.client_identity import published_cas
 from controller.config.sections import AccessSection, TlsSection
 from controller.features import domains
 from controller.fleet.trust import trust_key
@@ -98,7 +98,7 @@ async def test_concurrent_repeats_register_and_audit_once(
     assert (record.parent, record.master_of_record) == ("global", "zone-control")
     assert (record.level, record.autonomy) == (authority_pb2.AUTHORITY_LEVEL_LOCAL, full_autonomy())
     assert root.state.keys.domains_of_key("zone-control", KEY.key_id) == {"zone"}
-    assert published_authorities(root.state, "zone") == [ca.certificate]
+    assert published_cas(root.state, "zone") == [ca.certificate]
     [audit] = root.audited("souverix.v1.DomainService/RegisterChild")
     assert (audit.principal, audit.resource) == ("user:alice", "domains/zone")
 
@@ -216,10 +216,10 @@ async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(
     )
     await register(root)
     await register(root, ca=old)
-    assert published_authorities(root.state, "zone") == [old.certificate]
+    assert published_cas(root.state, "zone") == [old.certificate]
     await replace_ca(root, "zone", old, new)
     await register(root, ca=old)
-    assert published_authorities(root.state, "zone") == [new.certificate]
+    assert published_cas(root.state, "zone") == [new.certificate]
 
 
 async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.auth.client_identity import published_authorities
+from controller.auth.client_identity import published_cas
 from controller.config.file import load_config
 from controller.features.enrollment.api import check_spec
 from controller.features.enrollment.issued_users import leave_for_audit
@@ -97,7 +97,7 @@ async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(
         assert children(parent) == {"region-a-control": "region-a"}
         assert state.authority.records["region-a"].level == level
         assert state.keys.domains_of_key("region-a-control", child.signer.key_id) == {"region-a"}
-        assert published_authorities(state, "region-a") == [parse_der(grant.certificates[0])]
+        assert published_cas(state, "region-a") == [parse_der(grant.certificates[0])]
         assert list(grant.parent_addresses) == [federation.address(DOMAIN)]
         [audited] = parent.audited("controller.joined")
         assert audited.details["key_id"] == child.signer.key_id

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.config.moved import after_moves, read_moves
+from controller.config.moved import apply_moves, read_moves
 from controller.features.moves import switch
 from controller.features.moves.progress import move_message
 from controller.features.moves.switch import complete_switch
@@ -122,7 +122,7 @@ async def test_a_site_moves_twice_also_directly_below_the_coordinator(tree: Tree
     assert last.knows("zone-c", "between")
     claim = ReleaseIndex(last.state).claim("zone-c", "2.0", "app")
     assert claim == ("zone-c", "app", "2.0", release["digest"])
-    assert after_moves(tree["zone"].config) == last.config
+    assert apply_moves(tree["zone"].config) == last.config
 
 
 async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
@@ -143,7 +143,7 @@ async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
                 complete_switch(zone.config)
             crashes += 1
     assert crashes > 1
-    zone.config = after_moves(zone.config)
+    zone.config = apply_moves(zone.config)
     assert (await start_successor(tree)).name == "zone-b-control"
     await move_when(tree["global"], "DONE")
     assert (zone.directory / "former" / "zone" / "log.sqlite").exists()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.app import running
+from controller.app import run_replica
 from controller.config.file import load_config
 from controller.config.sections import AccessSection
 from federation.events.aspects import DOMAIN_SPEC
@@ -63,7 +63,7 @@ async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
     federation.lay_out()
     config = replace(load_config(federation.config_path("global")), access=AccessSection(mode))
     for leaderships in (1, 2):
-        async with running(config) as replica:
+        async with run_replica(config) as replica:
             place, expected = (
                 SimpleNamespace(replica=replica),
                 0 if mode == "enforce" else leaderships,

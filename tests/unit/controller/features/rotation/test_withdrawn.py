@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.auth.key_proofs import proofs_of
+from controller.auth.key_proofs import create_proofs
 from controller.features.rotation.status import report_key, request_of, status_of
 from controller.fleet.trust import trust_of
 from controller.pki.signing import Ed25519Signer
@@ -74,8 +74,8 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
             "the thief's session",
         )
         await to_thread(tree.operator.start, ZONE, compromise_time=since)
-        copied = proofs_of([signer], fingerprint(real.leaf))
-        by_own_key = proofs_of([Ed25519Signer.generate()], fingerprint(leaf))
+        copied = create_proofs([signer], fingerprint(real.leaf))
+        by_own_key = create_proofs([Ed25519Signer.generate()], fingerprint(leaf))
         for call in (
             earlier,
             *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),
