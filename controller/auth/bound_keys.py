@@ -6,7 +6,7 @@ import grpc
 
 from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
-from controller.fleet.attestation.bindings import point_of, recorded_binding
+from controller.fleet.attestation.bindings import encode_ec_point, read_binding_record
 from controller.fleet.revocation.entries import Revocations
 from federation.state.state import State
 from souverix.trust.certificates import parse_pem
@@ -29,10 +29,10 @@ def check_bound_key(state: State, client: ClientIdentity) -> None:
     node = client.identity.name
     if client.identity.kind not in (Kind.NODE, Kind.RELAY):
         return
-    binding = recorded_binding(state, node, client.domain)
+    binding = read_binding_record(state, node, client.domain)
     if binding is None:
         return
-    key = point_of(parse_pem(client.leaf)[0].public_key())
+    key = encode_ec_point(parse_pem(client.leaf)[0].public_key())
     if binding.endorsement_key:
         if key != binding.tls_key:
             raise KeyNotBound(
@@ -60,7 +60,7 @@ def check_tpm_client(state: State, revocations: Revocations, client: ClientIdent
     check_bound_key(state, client)
     if client.identity.kind is not Kind.NODE:
         return
-    binding = recorded_binding(state, client.identity.name, client.domain)
+    binding = read_binding_record(state, client.identity.name, client.domain)
     if binding is None or not binding.endorsement_key:
         return
     admit_ms = binding.admit_time.ToMilliseconds()

@@ -7,8 +7,8 @@ from functools import cache
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from controller.fleet.audit.changes import cut
-from controller.fleet.audit.verbs import verb_in
+from controller.fleet.audit.changes import truncate_value
+from controller.fleet.audit.verbs import request_verb
 from souverix.v1 import audit_pb2
 
 #: Maximum length of a justification in an audit entry. Matches the limit of the API's `reason` fields.
@@ -58,13 +58,13 @@ class Caller(NamedTuple):
         )
         if self.via:
             record.via.extend(self.via)
-        if verb := verb_in(request):
+        if verb := request_verb(request):
             record.verb = verb
         reason = _reason_reader(request.__class__)(request)
         if reason or self.justification:
             justifications = dict.fromkeys(filter(None, (self.justification, reason)))
             record.justification = "; ".join(
-                cut(text, MAX_JUSTIFICATION_CHARS) for text in justifications
+                truncate_value(text, MAX_JUSTIFICATION_CHARS) for text in justifications
             )
         return record
 

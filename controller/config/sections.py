@@ -387,7 +387,7 @@ class AttentionSection:
     #: More items of one kind in one domain are shown as a group, because they probably have a common cause.
     group_threshold: Annotated[int, at_least(1)] = 20
     #: How long before its end a waiver is shown, so that somebody can fix the drift or extend the waiver.
-    waiver_notice_s: float = rules.Limits().waiver_notice_s
+    waiver_notice_s: float = rules.AttentionLimits().waiver_notice_s
     #: An item that nobody has handled in this time has twice the weight.
     age_doubles_after_s: Annotated[float, at_least(1)] = rules.AGE_DOUBLES_AFTER_S
     #: Most by which age multiplies the weight of an item.
@@ -397,14 +397,14 @@ class AttentionSection:
     kinds: tuple[AttentionKindSection, ...] = ()
     domains: tuple[AttentionDomainSection, ...] = ()
 
-    def limits(self) -> rules.Limits:
+    def limits(self) -> rules.AttentionLimits:
         """Returns the thresholds of items."""
-        return rules.Limits(waiver_notice_s=self.waiver_notice_s)
+        return rules.AttentionLimits(waiver_notice_s=self.waiver_notice_s)
 
-    def weights(self) -> rules.Weights:
+    def weights(self) -> rules.AttentionWeights:
         """Returns the weights of items."""
         severities = {SEVERITIES[name]: weight for name, weight in self.severities.items()}
-        return rules.Weights(
+        return rules.AttentionWeights(
             {each.kind: each.weight for each in self.kinds},
             {**rules.SEVERITY_FACTORS, **severities},
             {each.domain: each.weight for each in self.domains},

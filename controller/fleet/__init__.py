@@ -1,1 +1,1 @@
-"""Pure logic of the fleet: reads facts (events in the log) and decides. Does no I/O."""
+"""Fleet management logic. Makes decisions from the replicated state and performs no I/O."""

@@ -1,9 +1,8 @@
-"""Compares two configuration documents field by field, and hashes them as the agents do. Values are normalised first,
-so that a different spelling is not reported as drift.
+"""Compares configuration documents field by field, and hashes them the same way that agents do.
 
-The fields of a document are its leaves: all values that are not objects. A list is one leaf. A field that is null, and
-an object without fields, count as absent. Numbers are compared by value. A text that spells a number or a boolean
-equals that number or boolean.
+A document's fields are its leaves, meaning all values other than objects. A list is a single leaf. Values are
+normalised so that formatting differences are not reported as drift: nulls and empty objects are treated as absent,
+numbers are compared by value, and strings such as "5" and "true" equal the corresponding number or boolean.
 """
 
 from __future__ import annotations
@@ -23,17 +22,18 @@ from federation.errors import InvalidWrite
 from souverix.trust.documents import document_of, sha256_digest
 from souverix.v1 import drift_pb2
 
-#: Size of the cache for hashes, by the document's bytes. The same configuration is often declared for many nodes and
-#: reported by them. Larger documents are not cached, so that the cache stays below 4 MiB.
+#: Limits of the hash cache, which is keyed by the serialised document because many nodes often share a configuration.
+#: Larger documents bypass the cache, which keeps it under 4 MiB.
 HASH_CACHE_SIZE = 1024
 MAX_CACHED_BYTES = 4096
 
 
 def configuration_hash(document: Struct) -> str:
-    """Returns the SHA-256 of the document in canonical JSON, as "sha256:" and 64 hexadecimal digits.
+    """Returns the SHA-256 of the document's canonical JSON (RFC 8785), as "sha256:<hex>".
 
-    Raises `InvalidWrite` if the document cannot be written as JSON: it is nested too deep, or it has a number that is
-    not finite, an unset value, or invalid Unicode.
+    Raises:
+        InvalidWrite: If the document is nested too deeply, or contains a non-finite number, an unset value or invalid
+            Unicode.
     """
     if document.ByteSize() <= MAX_CACHED_BYTES:
         return _cached_hash(document.SerializeToString())
@@ -50,32 +50,32 @@ def _hash(document: Struct) -> str:
         return sha256_digest(rfc8785.dumps(document_of(document)))
     except ValueError as error:
         raise InvalidWrite(
-            f"the configuration is no JSON document: {error}", field="configuration"
+            f"the configuration is not valid JSON: {error}", field="configuration"
         ) from error
 
 
-#: The value of a field: text, number, boolean or list. Lists can also contain objects and null.
+#: A field value: a string, number, boolean or list. Lists can also contain objects and null.
 Leaf = str | float | bool | None | list["Leaf"] | dict[str, "Leaf"]
 
-#: The names from the document's root to a field.
+#: The keys that lead from the document root to a field.
 Path = tuple[str, ...]
 
 _PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
-_SPELLED_NAME = re.compile(r'"(?:[^"\\]|\\.)*"|[^."]+')
+_PATH_SEGMENT = re.compile(r'"(?:[^"\\]|\\.)*"|[^."]+')
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 
-#: Longest text that is read as a number. Numbers written by JSON encoders are shorter.
+#: Maximum length of a string that is parsed as a number. JSON encoders produce shorter numbers.
 MAX_NUMBER_LENGTH = 32
 
-#: Severity if a desired field is missing or has another value.
-DIFFERS_SEVERITY = drift_pb2.DRIFT_SEVERITY_MEDIUM
+#: Default severity for a desired field that is missing or has a different value.
+MISMATCH_SEVERITY = drift_pb2.DRIFT_SEVERITY_MEDIUM
 
-#: Severity if a field is present that is not desired.
+#: Default severity for a field that is not in the desired configuration.
 EXTRA_SEVERITY = drift_pb2.DRIFT_SEVERITY_LOW
 
 
 class FieldDifference(NamedTuple):
-    """One field that differs. A value of None means that the field is absent, or should be."""
+    """A field whose actual value differs from its desired value. None stands for an absent field."""
 
     path: Path
     desired: Leaf
@@ -84,52 +84,55 @@ class FieldDifference(NamedTuple):
 
     @property
     def field(self) -> str:
-        """The path as text, for example "stir.enforcement_mode"."""
-        return spell_path(self.path)
+        """The dotted path, for example "stir.enforcement_mode"."""
+        return format_path(self.path)
 
 
 @dataclass(frozen=True, slots=True)
 class ComparisonRules:
-    """Rules for the comparison of documents. Fields are spelled as in `FieldDifference.field`."""
+    """Rules for comparing documents. String keys are dotted paths, as in `FieldDifference.field`."""
 
     defaults: Mapping[Path, Leaf] = field(default_factory=dict)
     severities: Mapping[str, drift_pb2.DriftSeverity] = field(default_factory=dict)
     unordered: frozenset[str] = frozenset()
 
     def severity_of(self, path: Path, default: drift_pb2.DriftSeverity) -> drift_pb2.DriftSeverity:
-        """Returns the severity set for a field, or for the nearest object around it; `default` if none is set."""
+        """Returns the severity configured for a field or its closest enclosing object, falling back to `default`."""
         if self.severities:
             for length in range(len(path), 0, -1):
-                severity = self.severities.get(spell_path(path[:length]))
+                severity = self.severities.get(format_path(path[:length]))
                 if severity:
                     return severity
         return default
 
 
-def spell_path(path: Path) -> str:
-    """Returns a path as text, with dots between the names. Names that would be ambiguous are quoted as in JSON."""
+def format_path(path: Path) -> str:
+    """Formats a path in dotted notation. Ambiguous keys are quoted as JSON strings."""
     return ".".join(
         name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
         for name in path
     )
 
 
-def read_path(text: str) -> Path:
-    """Parses a path written by `spell_path`. Raises `ValueError`."""
-    names = _SPELLED_NAME.findall(text)
+def parse_path(text: str) -> Path:
+    """Parses a path produced by `format_path`. Raises `ValueError` if the path is malformed."""
+    names = _PATH_SEGMENT.findall(text)
     if ".".join(names) != text:
-        raise ValueError(f"{text[:80]!r} is no path: names with a dot or a quote stand in quotes")
+        raise ValueError(
+            f"invalid field path {text[:80]!r}: keys that contain a dot or a quote must be quoted"
+        )
     return tuple(json.loads(name) if name.startswith('"') else name for name in names)
 
 
-def fields_of(document: Struct) -> dict[Path, Leaf]:
-    """Returns the fields of a document by path."""
-    return dict(_fields_below(document, ()))
+def flatten_document(document: Struct) -> dict[Path, Leaf]:
+    """Flattens a document into a mapping from path to leaf value."""
+    return dict(_iter_leaves(document, ()))
 
 
-def join_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> ComparisonRules:
-    """Merges the rules of several levels. `levels` goes from the root down; each entry tells whether the level is
-    enforced. For each field the nearer level wins, unless a level above it is enforced.
+def merge_drift_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> ComparisonRules:
+    """Merges drift rules given as (rules, is enforced) pairs, ordered from the root domain down.
+
+    For each field, the most specific level wins unless an earlier level that sets the field is enforced.
     """
     defaults: dict[Path, Leaf] = {}
     severities: dict[str, drift_pb2.DriftSeverity] = {}
@@ -137,13 +140,13 @@ def join_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Compariso
     enforced_defaults: set[Path] = set()
     enforced_severities: set[str] = set()
     for rules, enforced in levels:
-        level_defaults = fields_of(rules.defaults)
+        level_defaults = flatten_document(rules.defaults)
         defaults.update(
             (path, leaf) for path, leaf in level_defaults.items() if path not in enforced_defaults
         )
         severities.update(
-            (name, each)
-            for name, each in rules.severities.items()
+            (name, severity)
+            for name, severity in rules.severities.items()
             if name not in enforced_severities
         )
         unordered.update(rules.unordered_fields)
@@ -161,9 +164,9 @@ def compare_fields(
     for path in desired.keys() | actual.keys():
         default = rules.defaults.get(path)
         desired_value, actual_value = desired.get(path, default), actual.get(path, default)
-        unordered = bool(rules.unordered) and spell_path(path) in rules.unordered
-        if not equal(desired_value, actual_value, unordered=unordered):
-            default_severity = EXTRA_SEVERITY if desired_value is None else DIFFERS_SEVERITY
+        unordered = bool(rules.unordered) and format_path(path) in rules.unordered
+        if not are_values_equal(desired_value, actual_value, unordered=unordered):
+            default_severity = EXTRA_SEVERITY if desired_value is None else MISMATCH_SEVERITY
             differences.append(
                 FieldDifference(
                     path, desired_value, actual_value, rules.severity_of(path, default_severity)
@@ -172,39 +175,41 @@ def compare_fields(
     return sorted(differences, key=lambda difference: difference.path)
 
 
-def equal(one: Leaf, other: Leaf, *, unordered: bool = False) -> bool:
-    """Tells whether two values are equal after normalising. With `unordered`, the order of list items is ignored."""
-    if isinstance(one, bool) or isinstance(other, bool):
-        return _as_bool(one) is not None and _as_bool(one) == _as_bool(other)
-    if isinstance(one, float) or isinstance(other, float):
-        return _same_number(one, other)
-    if isinstance(one, list) and isinstance(other, list):
-        if len(one) != len(other):
+def are_values_equal(left: Leaf, right: Leaf, *, unordered: bool = False) -> bool:
+    """Returns whether two values are equal after normalisation. If `unordered` is set, list order is ignored."""
+    if isinstance(left, bool) or isinstance(right, bool):
+        return _as_bool(left) is not None and _as_bool(left) == _as_bool(right)
+    if isinstance(left, float) or isinstance(right, float):
+        return _is_same_number(left, right)
+    if isinstance(left, list) and isinstance(right, list):
+        if len(left) != len(right):
             return False
         if unordered:
-            one, other = sorted(one, key=_sort_key), sorted(other, key=_sort_key)
-        return all(equal(a, b) for a, b in zip(one, other, strict=True))
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(equal(one[name], other[name]) for name in one)
-    return one == other
+            left, right = sorted(left, key=_sort_key), sorted(right, key=_sort_key)
+        return all(are_values_equal(a, b) for a, b in zip(left, right, strict=True))
+    if isinstance(left, dict) and isinstance(right, dict):
+        return left.keys() == right.keys() and all(
+            are_values_equal(left[name], right[name]) for name in left
+        )
+    return left == right
 
 
-def leaf_of(value: Value) -> Leaf:
-    """Converts a message value to a leaf. Null and an unset value become None."""
+def value_to_leaf(value: Value) -> Leaf:
+    """Converts a protobuf `Value` to a leaf. Null and unset values become None."""
     kind = value.WhichOneof("kind")
     if kind == "struct_value":
-        items = ((name, leaf_of(each)) for name, each in value.struct_value.fields.items())
+        items = ((name, value_to_leaf(child)) for name, child in value.struct_value.fields.items())
         return {name: leaf for name, leaf in items if leaf is not None}
     if kind == "list_value":
-        return [leaf_of(each) for each in value.list_value.values]
+        return [value_to_leaf(item) for item in value.list_value.values]
     if kind is None or kind == "null_value":
         return None
     leaf: Leaf = getattr(value, kind)
     return leaf
 
 
-def value_of(leaf: Leaf) -> Value | None:
-    """Converts a leaf to a message value; None for an absent field."""
+def leaf_to_value(leaf: Leaf) -> Value | None:
+    """Converts a leaf to a protobuf `Value`, or returns None for an absent field."""
     if leaf is None:
         return None
     value = Value()
@@ -223,12 +228,12 @@ def value_of(leaf: Leaf) -> Value | None:
     return value
 
 
-def _fields_below(struct: Struct, path: Path) -> Iterator[tuple[Path, Leaf]]:
+def _iter_leaves(struct: Struct, path: Path) -> Iterator[tuple[Path, Leaf]]:
     for name, value in struct.fields.items():
         if value.HasField("struct_value"):
-            yield from _fields_below(value.struct_value, (*path, name))
+            yield from _iter_leaves(value.struct_value, (*path, name))
         else:
-            leaf = leaf_of(value)
+            leaf = value_to_leaf(value)
             if leaf is not None:
                 yield (*path, name), leaf
 
@@ -239,8 +244,8 @@ def _as_bool(leaf: Leaf) -> bool | None:
     return {"true": True, "false": False}.get(leaf) if isinstance(leaf, str) else None
 
 
-def _same_number(one: Leaf, other: Leaf) -> bool:
-    a, b = _as_number(one), _as_number(other)
+def _is_same_number(left: Leaf, right: Leaf) -> bool:
+    a, b = _as_number(left), _as_number(right)
     if a is None or b is None:
         return False
     return a == b or (math.isnan(a) and math.isnan(b))
@@ -255,7 +260,7 @@ def _as_number(leaf: Leaf) -> float | None:
 
 
 def _sort_key(leaf: Leaf) -> str:
-    """Returns a sort key. Equal items get the same key, even if they are spelled differently."""
+    """Returns a sort key that is the same for values that are equal after normalisation."""
     number = _as_number(leaf)
     if number is not None:
         return repr(number + 0.0)
@@ -267,7 +272,7 @@ def difference_message(component: str, difference: FieldDifference) -> drift_pb2
     return drift_pb2.ConfigDifference(
         component=component,
         field=difference.field,
-        desired=value_of(difference.desired),
-        actual=value_of(difference.actual),
+        desired=leaf_to_value(difference.desired),
+        actual=leaf_to_value(difference.actual),
         severity=difference.severity,
     )

@@ -15,18 +15,20 @@ from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
 
 
-def secrets_of(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str]]:
-    """Yields the field, such as "sip:db.password", and the ciphertext of each secret."""
+def iter_spec_secrets(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str]]:
+    """Yields a (field, ciphertext) pair for each secret in `spec`. Fields have the form "sip:db.password"."""
     attribute = "configuration" if isinstance(spec, PolicySpec) else "document"
     for component in sorted(spec.components):
-        for names, text in secrets_in(document_of(getattr(spec.components[component], attribute))):
-            yield f"{component}:{'.'.join(names)}", text
+        for path, ciphertext in secrets_in(
+            document_of(getattr(spec.components[component], attribute))
+        ):
+            yield f"{component}:{'.'.join(path)}", ciphertext
 
 
-def replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> dict[str, int]:
-    """Returns the fields of those `secrets` (see `secrets_of`) that a retained revision has replaced.
+def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> dict[str, int]:
+    """Finds which of `secrets`, given as (field, ciphertext) pairs, a retained policy revision has replaced.
 
-    Each field maps to the time of the last revision with another value, in milliseconds.
+    Returns a mapping from each such field to the time, in milliseconds, of the latest revision with a different value.
     """
     if not secrets:
         return {}
@@ -34,7 +36,7 @@ def replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> d
     replaced_ms: dict[str, int] = {}
     for revision in reversed(history.revisions):
         if revision.is_approved and not revision.is_loser:
-            declared = set(secrets_of(revision.spec))
+            declared = set(iter_spec_secrets(revision.spec))
             for field in dict(seen - declared).keys() & dict(declared).keys():
                 replaced_ms[field] = revision.time_ms
             seen |= declared & secrets
@@ -44,24 +46,30 @@ def replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> d
 def secrets_in_domain(
     state: State, domain: str, matches_key: Callable[[str], bool] = lambda _: True
 ) -> Iterator[Secret]:
-    """Yields the domain secrets that a domain declares, resource by resource. `matches_key` selects them by key name.
+    """Yields the domain secrets in a domain's policies and jobs whose encryption key name satisfies `matches_key`.
 
-    This includes a policy's current and stable revisions, which can still be delivered after an edit.
+    Includes each policy's current and stable revisions, which can still be delivered after the policy is edited.
     """
-    for subject, specs in _declarations(state, domain):
-        matching = (e for e in specs if any(map(matches_key, key_names_in(e.SerializeToString()))))
-        for field, text in dict.fromkeys(each for spec in matching for each in secrets_of(spec)):
-            if (key := key_name_of(text)) and matches_key(key):
+    for subject, specs in _iter_declared_specs(state, domain):
+        matching_specs = (
+            e for e in specs if any(map(matches_key, key_names_in(e.SerializeToString())))
+        )
+        for field, ciphertext in dict.fromkeys(
+            secret for spec in matching_specs for secret in iter_spec_secrets(spec)
+        ):
+            if (key := key_name_of(ciphertext)) and matches_key(key):
                 resource = resource_name(domain, subject)
-                yield Secret(resource=resource, domain=domain, field=field, id=id_of(text), key=key)
+                yield Secret(
+                    resource=resource, domain=domain, field=field, id=id_of(ciphertext), key=key
+                )
 
 
-def _declarations(
+def _iter_declared_specs(
     state: State, domain: str
 ) -> Iterator[tuple[str, list[PolicySpec | ApplyConfig]]]:
     for history in histories_in(state, domain):
         revisions = dict.fromkeys((history.latest, history.current, history.stable))
-        yield history.subject, [each.spec for each in revisions if each is not None]
+        yield history.subject, [revision.spec for revision in revisions if revision is not None]
     for subject in state.subjects_of(domain, "jobs"):
         if (job := JOB.read(state, domain, subject)) and exists(state, domain, subject):
             yield subject, [job.action.apply_config]

@@ -8,7 +8,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from controller.fleet.configuration_drift import Leaf, equal, leaf_of, value_of
+from controller.fleet.configuration_drift import (
+    Leaf,
+    are_values_equal,
+    leaf_to_value,
+    value_to_leaf,
+)
 from controller.fleet.facts import timestamp
 from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
@@ -47,7 +52,9 @@ class Waivers:
             if waiver.any_value:
                 if covers(waiver.field, field):
                     return waiver
-            elif waiver.field == field and equal(leaf_of(waiver.accepted_value), actual):
+            elif waiver.field == field and are_values_equal(
+                value_to_leaf(waiver.accepted_value), actual
+            ):
                 return waiver
         return None
 
@@ -116,7 +123,7 @@ def with_waiver(
                 "these, or accept any value",
                 field=waiver.field,
             )
-        value = value_of(actual_values[waiver.field])
+        value = leaf_to_value(actual_values[waiver.field])
         if value is not None:
             accepted.accepted_value.CopyFrom(value)
     return facts_pb2.DriftWaivers(waivers=[*others, accepted])

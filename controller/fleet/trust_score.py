@@ -10,8 +10,8 @@ import enum
 import functools
 from typing import Any, Final, NamedTuple
 
-from controller.fleet.attestation.bindings import in_force
-from controller.fleet.attestation.record import state_in
+from controller.fleet.attestation.bindings import binding_if_active
+from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.enrollment.hardware import evidence_now, expects_tpms
 from controller.fleet.enrollment.trust_chain import quote_by
@@ -124,12 +124,12 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
             doubts = doubts & ~Doubt.HARDWARE_UNKNOWN.bit | Doubt.SERIAL_VANISHED.bit
     if (attested := bodies.get(ATTESTATION)) is None:
         doubts |= Doubt.NOT_ATTESTED.bit
-    elif state_in(attested) is Integrity.VERIFIED:
+    elif recorded_integrity(attested) is Integrity.VERIFIED:
         begin_ms = attested.last_verified_time.ToMilliseconds()
         old_ms = max(
             1, begin_ms + int(OLD_SHARE * (attested.expire_time.ToMilliseconds() - begin_ms))
         )
-    elif state_in(attested) is Integrity.FAILED:
+    elif recorded_integrity(attested) is Integrity.FAILED:
         doubts |= Doubt.ATTESTATION_FAILED.bit
     else:
         doubts |= Doubt.ATTESTATION_INVALID.bit
@@ -151,7 +151,7 @@ def _key_evidence(
     facts: Facts, domain: str, subject: str, bodies: Bodies
 ) -> tuple[supply_chain_pb2.KeyStorage, int]:
     """Returns where the keys of a node are, and the doubts about its TPM."""
-    binding = in_force(bodies.get(TPM_BINDING))
+    binding = binding_if_active(bodies.get(TPM_BINDING))
     if binding is None:
         if TRUST_CHAIN in bodies or ACTUAL_STATE in bodies:
             return supply_chain_pb2.KEY_STORAGE_FILES, 0

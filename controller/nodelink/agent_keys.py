@@ -12,7 +12,7 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
-from controller.fleet.attestation.bindings import released
+from controller.fleet.attestation.bindings import build_released_binding
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, state_of, timestamp
 from controller.fleet.revocation.entries import Revocations
@@ -213,7 +213,7 @@ def draft_tpm_release(context: WriteContext, domain: str, subject: str, at_ms: i
     """Gives up the TPM of a node that has had one, and with it the certificates from before a time."""
     binding = TPM_BINDING.read(context.proposal, domain, subject)
     if binding is not None:
-        context.write(domain, subject, TPM_BINDING, released(binding, at_ms))
+        context.write(domain, subject, TPM_BINDING, build_released_binding(binding, at_ms))
         _draft_attester_release(context, domain, subject)
 
 

@@ -19,11 +19,11 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.boot_rules import KERNEL, ReleasedPrograms
 from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, Challenges
 from controller.fleet.attestation.counters import LastCounters
-from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.quotes import known_boot, read_answer
-from controller.fleet.attestation.record import Submission, decide, open_demand_ms
-from controller.fleet.attestation.statement import StatementRefused
-from controller.fleet.attestation.states import Evidence, Integrity
+from controller.fleet.attestation.policy import resolve_attestation_policy
+from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
+from controller.fleet.attestation.record import Submission, decide_attestation, pending_trigger_ms
+from controller.fleet.attestation.statement import StatementRejected
+from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -113,7 +113,7 @@ class AttestationScheduler:
         nonce, now_s = statement.nonce, time.monotonic()
         try:
             challenge = self._challenges.take(link.node, link.session.token, nonce, now_s)
-        except StatementRefused as refused:
+        except StatementRejected as refused:
             self._refuse(link.node, link.domain, refused, source)
             return
         self._answers.append(_Answer(challenge, link.domain, statement, source))
@@ -174,7 +174,10 @@ class AttestationScheduler:
         elif self._changes_programs(applied):
             self._released = None
             for link in self._links:
-                if KERNEL in expected_in(self._replica.state, link.domain).boot_rules:
+                if (
+                    KERNEL
+                    in resolve_attestation_policy(self._replica.state, link.domain).boot_rules
+                ):
                     self.link_opened(link)
 
     def _changes_programs(self, applied: Applied) -> bool:
@@ -208,13 +211,16 @@ class AttestationScheduler:
 
     def _challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
-        demand_ms = open_demand_ms(state, link.domain, f"nodes/{link.node}")
-        if demand_ms is None and not expected_in(state, link.domain).has_expectations:
+        demand_ms = pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
+        if (
+            demand_ms is None
+            and not resolve_attestation_policy(state, link.domain).has_expectations
+        ):
             return
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
         attester = Attester(controller, link.node, link.source, link.run)
-        token, boot = link.session.token, known_boot(state, link.domain, link.node)
+        token, boot = link.session.token, read_known_boot(state, link.domain, link.node)
         self._challenges.make(Challenge(nonce, attester, token, now_s, demand_ms, known_boot=boot))
         frame = nodelink_pb2.AttestationChallenge(
             nonce=nonce, boot_digest=boot.digest if boot else b""
@@ -222,7 +228,7 @@ class AttestationScheduler:
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
     def _challenge_again(self, node: str, domain: str) -> None:
-        expected = expected_in(self._replica.state, domain)
+        expected = resolve_attestation_policy(self._replica.state, domain)
         if (
             expected.has_expectations
             and self._links.get(node) is not None
@@ -241,7 +247,7 @@ class AttestationScheduler:
             link = self._links.get(node)
             if link is not None:
                 self._challenge_again(node, link.domain)
-                inputs.append(Submission(node, link.domain, Evidence.SILENT))
+                inputs.append(Submission(node, link.domain, AttestationEvidence.SILENT))
         return inputs
 
     def _is_delayed(self, challenge: Challenge) -> bool:
@@ -261,9 +267,11 @@ class AttestationScheduler:
             self._challenge_again(node, domain)
             try:
                 inputs.append(
-                    read_answer(state, domain, challenge, statement, self._verifier, self._counters)
+                    verify_challenge_response(
+                        state, domain, challenge, statement, self._verifier, self._counters
+                    )
                 )
-            except StatementRefused as refused:
+            except StatementRejected as refused:
                 self._refuse(node, domain, refused, source)
         return inputs
 
@@ -285,7 +293,7 @@ class AttestationScheduler:
             node = columns.ids.id_of(row)
             home = home_of(state, f"nodes/{node}")
             if home is not None and home.domain in own_domains:
-                inputs.append(Submission(node, home.domain, Evidence.AGED))
+                inputs.append(Submission(node, home.domain, AttestationEvidence.AGED))
             if len(inputs) >= BATCH_SIZE:
                 break
         return inputs
@@ -297,7 +305,9 @@ class AttestationScheduler:
         released = self._released = self._released or ReleasedPrograms(
             AdmissionPolicy(state, now_ms)
         )
-        decisions = [(each, decide(state, each, now_ms, controller, released)) for each in inputs]
+        decisions = [
+            (each, decide_attestation(state, each, now_ms, controller, released)) for each in inputs
+        ]
         changed = [each for each, decision in decisions if decision is not None]
         for each, decision in decisions:
             if decision is not None and decision.attestation is not None:
@@ -314,14 +324,14 @@ class AttestationScheduler:
 
         def draft(proposal: Proposal) -> None:
             for each in changed:
-                decision = decide(proposal, each, now_ms, controller, released)
+                decision = decide_attestation(proposal, each, now_ms, controller, released)
                 if decision is not None:
                     draft_decision(proposal, each, decision)
 
         if changed:
             await commit(journal, draft)
 
-    def _refuse(self, node: str, domain: str, refused: StatementRefused, source: str) -> None:
+    def _refuse(self, node: str, domain: str, refused: StatementRejected, source: str) -> None:
         if self._refusals.note(node, domain, refused, source, time.monotonic()):
             _log.warning(
                 "attestation statement rejected", extra={"node": node, "cause": refused.message}

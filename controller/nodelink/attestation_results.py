@@ -8,13 +8,13 @@ from typing import Any
 
 from controller.fleet.attestation.baseline import Baseline, Update
 from controller.fleet.attestation.record import (
-    Decision,
+    AttestationDecision,
     Submission,
+    build_quarantine_request,
     format_findings,
-    quarantine,
-    state_in,
+    recorded_integrity,
 )
-from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import timestamp
@@ -53,7 +53,7 @@ class Refusals:
         self._waiting: list[Entry] = []
 
     def note(
-        self, node: str, domain: str, refused: StatementRefused, source: str, now_s: float
+        self, node: str, domain: str, refused: StatementRejected, source: str, now_s: float
     ) -> bool:
         """Adds a refusal, unless it is a repeat or there are too many. Returns whether it was added."""
         key = (node, refused.reason)
@@ -83,7 +83,7 @@ def draft_refusals(proposal: Proposal, refusals: list[Entry]) -> None:
         write_audit(proposal, record, domain=domain)
 
 
-def draft_decision(proposal: Proposal, given: Submission, decision: Decision) -> None:
+def draft_decision(proposal: Proposal, given: Submission, decision: AttestationDecision) -> None:
     """Writes the decision about one node. Also quarantines the node if its domain's policy demands that."""
     domain, subject = given.domain, given.subject
     principal = f"controller:{proposal.identity.controller}"
@@ -98,12 +98,12 @@ def draft_decision(proposal: Proposal, given: Submission, decision: Decision) ->
         return
     write(ATTESTATION, entry)
     lifecycle = LIFECYCLE.read(proposal, domain, subject)
-    request = quarantine(
+    request = build_quarantine_request(
         entry, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
     )
     if request is not None:
         write(LIFECYCLE, transit(lifecycle, request, proposal.wall_ms))
-    state = state_in(entry)
+    state = recorded_integrity(entry)
     failed = state is Integrity.FAILED
     recovered = entry.previous_state == int(Integrity.FAILED)
     if request is None and not (not entry.renewal and (failed or recovered or decision.updated)):

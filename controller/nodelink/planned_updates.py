@@ -10,9 +10,9 @@ from functools import reduce
 from typing import NamedTuple
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, with_planned
-from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.record import baseline_of
+from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, add_planned_update
+from controller.fleet.attestation.policy import resolve_attestation_policy
+from controller.fleet.attestation.record import read_baseline
 from controller.fleet.facts import Facts, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
@@ -39,7 +39,7 @@ async def record_planned_updates(
     """
     updates: dict[tuple[str, str], list[Update]] = {}
     for domain, node, apply in applies:
-        pinned = expected_in(facts, domain).pinned
+        pinned = resolve_attestation_policy(facts, domain).pinned
         if pinned and apply.ByteSize():
             planned = [_limited_to(pinned, e) for e in desired.planned_updates(domain, node, apply)]
             if _planned(facts, domain, node, planned) is not None:
@@ -64,8 +64,8 @@ def _planned(
 ) -> attestation_pb2.AttestationBaseline | None:
     """Returns the node's baseline with the updates, or None if they are noted already or change nothing."""
     subject = f"nodes/{node}"
-    before = baseline_of(facts, domain, subject)
-    after = reduce(with_planned, planned, before)
+    before = read_baseline(facts, domain, subject)
+    after = reduce(add_planned_update, planned, before)
     if after is before:
         return None
     message = attestation_pb2.AttestationBaseline()

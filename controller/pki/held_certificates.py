@@ -14,7 +14,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.signals import CertificateSignal
 from controller.pki.own_renewal import OwnRenewal
 from souverix.trust.authority import issue_time
 from souverix.trust.certificates import identity_of
@@ -46,7 +46,7 @@ class HeldCertificates:
         self._authenticator = authenticator
         self._renewal = renewal
 
-    def current(self) -> list[HeldCertificate]:
+    def current(self) -> list[CertificateSignal]:
         """Returns the current certificates. During a replacement, it returns only the one that expires later."""
         if self._authenticator is None:
             return []
@@ -56,11 +56,11 @@ class HeldCertificates:
             *_linked(self._authenticator),
         ]
 
-    def _own(self, credentials: ReloadedCredentials) -> Iterator[HeldCertificate]:
+    def _own(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
         controller = self._config.controller
         inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
         leaf = credentials.current.leaf
-        yield HeldCertificate(
+        yield CertificateSignal(
             controller.domain,
             f"controllers/{controller.id}",
             issue_time(leaf),
@@ -73,7 +73,7 @@ class HeldCertificates:
 
     def _authorities_below(
         self, authenticator: CertificateAuthenticator
-    ) -> Iterator[HeldCertificate]:
+    ) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
             if published := authenticator.published_authorities(domain):
                 yield _authority(
@@ -82,7 +82,7 @@ class HeldCertificates:
                 )
 
 
-def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate]:
+def _linked(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
     newest: dict[tuple[Kind, str], ClientIdentity] = {}
     for client in authenticator.active_clients():
         identity = client.identity
@@ -90,7 +90,7 @@ def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate
         if identity.kind in MACHINES and (known is None or known.not_after < client.not_after):
             newest[identity.kind, identity.name] = client
     for client in heapq.nsmallest(MAX_LINKED, newest.values(), key=lambda each: each.not_after):
-        yield HeldCertificate(
+        yield CertificateSignal(
             client.domain,
             f"{MACHINES[client.identity.kind]}/{client.identity.name}",
             client.issue_time,
@@ -99,9 +99,9 @@ def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate
         )
 
 
-def _authority(certificate: x509.Certificate, next_step: str) -> HeldCertificate:
+def _authority(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
     identity = identity_of(certificate)
-    return HeldCertificate(
+    return CertificateSignal(
         identity.domain,
         f"{'roots' if identity.is_root else 'authorities'}/{identity.domain}",
         issue_time(certificate),

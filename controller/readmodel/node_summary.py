@@ -22,7 +22,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import numpy as np
 
 from controller.fleet.assignment.record import assignment_of, outline_of
-from controller.fleet.attestation.record import state_in
+from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.drift_onset import step_times_ms
 from controller.fleet.facts import (
@@ -458,7 +458,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
     ):
         fields["incident"] = True
     if attested is not None:
-        fields["integrity"] = int(state_in(attested))
+        fields["integrity"] = int(recorded_integrity(attested))
         if attested.HasField("expire_time"):
             fields["attested_until_ms"] = attested.expire_time.ToMilliseconds()
     return fields

@@ -16,8 +16,8 @@ from google.protobuf.message import Message
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
-from controller.fleet.audit.entries import audit_drafts, audit_in_each
-from controller.fleet.audit.names import name_of
+from controller.fleet.audit.entries import audit_drafts, audit_in_domains
+from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.twin.freshness import Reach
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
@@ -391,7 +391,7 @@ class Writer:
 def _closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:
     conflict_id = conflict_id_of(Key(domain, write.subject, write.aspect), write.resolves)
     return receipt_pb2.ClosedConflict(
-        name=f"conflicts/{conflict_id}", resource=name_of(domain, write.subject)
+        name=f"conflicts/{conflict_id}", resource=audit_resource_name(domain, write.subject)
     )
 
 
@@ -433,4 +433,4 @@ def audit_override(
         "constraints.overridden", resource=resource, message=reason, request_id=context.request_id
     )
     # The entry of the call has the changes.
-    audit_in_each(context.proposal, record, domains)
+    audit_in_domains(context.proposal, record, domains)

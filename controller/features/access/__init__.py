@@ -9,7 +9,7 @@ from controller.features.access.authority_key import AuthorityKeyMonitor
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
-from controller.fleet.attention.signals import AuthorityKeySignal, HeldCertificate
+from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.own_renewal import OwnRenewal
@@ -30,7 +30,7 @@ def install(host: Host) -> None:
     if host.issuer is not None:
         key_monitor = AuthorityKeyMonitor(host.issuer, authenticator.credentials)
         host.run_always(key_monitor)
-        host.signals.provide(AuthorityKeySignal, key_monitor.signals)
+        host.signals.provide(CaKeySignal, key_monitor.signals)
     renewal = None
     # Separate files for certificate and key are those of another tool, which renews them.
     if host.issuer is not None and config.tls is not None and not config.tls.certificate:
@@ -38,7 +38,7 @@ def install(host: Host) -> None:
         host.run_always(renewal)
     children = partial(children_of, config, host.replica.state)
     certificates = HeldCertificates(config, authenticator, renewal, children).current
-    host.signals.provide(HeldCertificate, certificates)
+    host.signals.provide(CertificateSignal, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)
     authenticator.on_refusal.append(monitor.record)

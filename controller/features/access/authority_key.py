@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import suppress
 
-from controller.fleet.attention.signals import AuthorityKeySignal
+from controller.fleet.attention.signals import CaKeySignal
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from souverix.pkcs11.keys import Pkcs11Key
@@ -42,9 +42,9 @@ class AuthorityKeyMonitor:
                     _log.info("signed with the authority's key again")
             await asyncio.sleep(CHECK_INTERVAL_S)
 
-    def signals(self) -> Iterator[AuthorityKeySignal]:
+    def signals(self) -> Iterator[CaKeySignal]:
         """Yields the problem of the key, if it has one."""
         stopped_by = self._issuer.queue.problem
         if problem := stopped_by or min(self._issuer.key_problems.values(), default=""):
             own_end = self._credentials.current.leaf.not_valid_after_utc
-            yield AuthorityKeySignal(problem, bool(stopped_by), own_end)
+            yield CaKeySignal(problem, bool(stopped_by), own_end)

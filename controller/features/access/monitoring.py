@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.signals import CertificateSignal
 from controller.fleet.revocation.entries import RevokedCallers
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
@@ -18,7 +18,7 @@ from souverix.trust.errors import Reason
 class CertificateExpiry:
     """Watches the certificates that `certificates` returns."""
 
-    def __init__(self, certificates: Callable[[], Iterable[HeldCertificate]]) -> None:
+    def __init__(self, certificates: Callable[[], Iterable[CertificateSignal]]) -> None:
         self._certificates = certificates
 
     def gauges(self) -> Iterator[GaugeValue]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from controller.features.attention.conditions import CheckResult
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.facts import Facts
 from federation.events.identifiers import Aspect
 from federation.state.state import Applied
@@ -19,7 +19,7 @@ class CheckContext(NamedTuple):
     """What a check sees: the facts of one log, present or past, at the controller of `own_domain`."""
 
     facts: Facts
-    limits: Limits
+    limits: AttentionLimits
     own_domain: str
     now_ms: int
 

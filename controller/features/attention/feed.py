@@ -27,7 +27,7 @@ from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import weight_of
 from controller.features.attention.screening import Rows, Screening
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.rules import Weights
+from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
 from controller.fleet.twin.measurements import Change
 from controller.readmodel.live_columns import SLICE
@@ -82,7 +82,7 @@ class AttentionFeed:
         self._peers = peers
         self._signals = signals
         self._limits = replica.config.attention.limits()
-        self.weights: Weights = replica.config.attention.weights()
+        self.weights: AttentionWeights = replica.config.attention.weights()
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
         self._facts = FactSources(self._state, replica.histories.of, self._limits, self._domain)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)

@@ -11,7 +11,7 @@ from controller.features.attention.catalogue import KINDS
 from controller.features.attention.marks import MarkState, applies_to, state_of
 from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.scores import Score, score_of
-from controller.fleet.attention.rules import Weights
+from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.facts import (
     Facts,
     digest_of,
@@ -88,7 +88,7 @@ class ItemReader:
     def __init__(
         self,
         queue: AttentionQueue,
-        weights: Weights,
+        weights: AttentionWeights,
         facts: Facts,
         freshness: Callable[[], Freshness],
     ) -> None:

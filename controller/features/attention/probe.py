@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from controller.features.attention.conditions import Condition
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import Signals
 from controller.replica.replica import Replica
 from controller.sync.peer_view import PeerView
@@ -19,7 +19,7 @@ class ProbeContext(NamedTuple):
     replica: Replica
     peers: Callable[[], Sequence[PeerView]]
     signals: Signals
-    limits: Limits
+    limits: AttentionLimits
     now_ms: int
 
     @property

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.features.attention.conditions import AttentionKind
-from controller.fleet.attention.rules import Severity, Weights
+from controller.fleet.attention.rules import AttentionWeights, Severity
 
 
 class Score(NamedTuple):
@@ -32,13 +32,13 @@ class Score(NamedTuple):
         return math.prod(self)
 
 
-def weight_of(weights: Weights, kind: AttentionKind) -> float:
+def weight_of(weights: AttentionWeights, kind: AttentionKind) -> float:
     """Returns the configured weight of a kind, or else its default. A kind with weight 0 produces no items."""
     return weights.kinds.get(kind.name, kind.weight)
 
 
 def score_of(
-    weights: Weights,
+    weights: AttentionWeights,
     kind: AttentionKind,
     severity: Severity,
     age_s: float,

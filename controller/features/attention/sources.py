@@ -18,7 +18,7 @@ from controller.features.attention.fact_check import (
     Tracker,
 )
 from controller.features.attention.node_check import CheckedNode, History, NodeCheck
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.facts import Facts, authority_in, state_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -41,7 +41,9 @@ _NODE_CHECKS_OF: Final = {
 class FactSources:
     """The sources in the facts of one log, present or past. Call `begin` before each slice of work, with the time."""
 
-    def __init__(self, facts: Facts, history: History, limits: Limits, own_domain: str) -> None:
+    def __init__(
+        self, facts: Facts, history: History, limits: AttentionLimits, own_domain: str
+    ) -> None:
         self._context = CheckContext(facts, limits, own_domain, 0)
         self._history = history
         self._trackers: dict[str, Tracker] = {each.__name__: each(facts) for each in _TRACKERS}

@@ -12,10 +12,15 @@ from typing import Any, Final
 from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.caller import Caller
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
-from controller.fleet.attestation.policy import accepted, effective_policy, expected_in, forbidden
-from controller.fleet.attestation.record import installed_baseline, state_at, state_in
+from controller.fleet.attestation.policy import (
+    accept_measurements,
+    effective_policy_spec,
+    find_forbidden_registers,
+    resolve_attestation_policy,
+)
+from controller.fleet.attestation.record import installed_baseline, integrity_at, recorded_integrity
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
 from controller.fleet.enrollment.hardware import evidence_now
 from controller.fleet.facts import Facts, timestamp
@@ -77,7 +82,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         self, resource: attestation_pb2.AttestationPolicy, facts: Facts, subject: str
     ) -> None:
         """Adds what is in force in the domain."""
-        resource.effective.CopyFrom(effective_policy(facts, resource.domain))
+        resource.effective.CopyFrom(effective_policy_spec(facts, resource.domain))
 
     async def attest_node(
         self, request: attestation_pb2.AttestNodeRequest, caller: Caller
@@ -115,11 +120,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             proposal = context.proposal
             node_in(proposal, subject, domain)
             attestation = _acceptable(proposal, domain, subject, request.measurements_digest)
-            expected = expected_in(proposal, domain)
+            expected = resolve_attestation_policy(proposal, domain)
             registers = {each.register: each.value for each in attestation.registers}
             found = [each.register for each in attestation.findings if expected.boot_rules]
             of_boot = [name for name in found if name in (*BOOT_RULES, BOOT_LOG)]
-            if broken := of_boot + forbidden(registers, expected):
+            if broken := of_boot + find_forbidden_registers(registers, expected):
                 raise WrongState(
                     f"{subject}: {', '.join(broken)} cannot be accepted, for a rule of the domain's policy does not "
                     f"allow it, or it was not measured; see 'souverixctl describe attestation-policy {domain}'",
@@ -127,7 +132,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
                     registers=",".join(broken),
                 )
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
-            baseline = accepted(registers, attestation.public_key, expected, before)
+            baseline = accept_measurements(registers, attestation.public_key, expected, before)
             baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
             if step_back_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
                 baseline = replace(baseline, step_back_ms=step_back_ms)
@@ -187,18 +192,18 @@ def _attestation(
     facts: Facts, subject: str, domain: str, now_ms: int
 ) -> attestation_pb2.Attestation:
     reply = attestation_pb2.Attestation(
-        name=subject, domain=domain, effective_policy=effective_policy(facts, domain)
+        name=subject, domain=domain, effective_policy=effective_policy_spec(facts, domain)
     )
     recorded = ATTESTATION.read(facts, domain, subject)
     if recorded is not None:
         reply.attestation.CopyFrom(recorded)
         node = subject.partition("/")[2]
-        binding = binding_of(facts, domain, node)
+        binding = read_active_binding(facts, domain, node)
         if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
             reply.binding.CopyFrom(binding)
             reply.binding.evidence = evidence_now(facts, domain, node, binding)
-        state = state_at(recorded, now_ms)
-        if state is not state_in(recorded):
+        state = integrity_at(recorded, now_ms)
+        if state is not recorded_integrity(recorded):
             reply.attestation.previous_state = recorded.state
             reply.attestation.state = int(state)  # type: ignore[assignment]
             reply.attestation.transition_time.CopyFrom(recorded.expire_time)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from controller.fleet.audit.names import canonical, is_called, name_of
+from controller.fleet.audit.names import audit_resource_name, canonical_name, matches_resource_name
 from controller.fleet.facts import optional_ms
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import COMMAND, DECLARED
@@ -40,14 +40,14 @@ class Query:
         self.end_ms = math.inf if end_ms is None else end_ms
         if self.end_ms <= self.start_ms:
             raise InvalidField("end_time", "is not after start_time, so no entry can match")
-        self._asked = asked = canonical(request.resource)
+        self._asked = asked = canonical_name(request.resource)
         self._id = asked.rpartition("/")[2]
         #: The resources that have the name, or had it.
         self._known = {
-            name_of(domain, subject)
+            audit_resource_name(domain, subject)
             for subject in (f"{collection}/{self._id}" for collection in _COLLECTIONS)
             for domain in filter(sees, state.domains_of_subject.get(subject, ()))
-            if is_called(f"domains/{domain}/{subject}", asked)
+            if matches_resource_name(f"domains/{domain}/{subject}", asked)
         }
         #: False while the name is neither that of a resource nor that in any entry so far.
         self.is_name_known = bool(self._known) or not asked
@@ -80,7 +80,7 @@ class Query:
             )
 
     def _is_asked(self, name: str) -> bool:
-        return name in self._known or is_called(name, self._asked)
+        return name in self._known or matches_resource_name(name, self._asked)
 
     def _is_about(self, entry: audit_pb2.AuditEntry) -> bool:
         record = entry.record

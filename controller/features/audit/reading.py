@@ -14,8 +14,8 @@ from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import NamedTuple
 
-from controller.fleet.audit.names import canonical
-from controller.fleet.audit.verbs import verb_of
+from controller.fleet.audit.names import canonical_name
+from controller.fleet.audit.verbs import action_verb
 from controller.fleet.facts import timestamp
 from controller.replica.replica import Replica
 from controller.rpc.paging import bad_token
@@ -76,10 +76,10 @@ def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_p
         record=event.audit,
     )
     record = entry.record
-    record.verb = record.verb or verb_of(record.action)
+    record.verb = record.verb or action_verb(record.action)
     # A refusal names a domain by its id.
     is_domain = record.resource == stream.domain
-    record.resource = f"domains/{stream.domain}" if is_domain else canonical(record.resource)
+    record.resource = f"domains/{stream.domain}" if is_domain else canonical_name(record.resource)
     return entry
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from controller.fleet.audit.changes import changes_between, cut
+from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.facts import Facts, exists, home_of
 from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
@@ -109,7 +109,7 @@ async def compare(replica: Replica, conflict_id: str) -> Comparison:
         if overlaps:
             fields = [_field_name(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED]]
             message.overlapping_fields.extend(fields)
-            raise _Blocker(f"the changes overlap in {cut(', '.join(fields))}")
+            raise _Blocker(f"the changes overlap in {truncate_value(', '.join(fields))}")
         merged = await asyncio.to_thread(_validated, key.aspect, document, base, sides)
     except _Blocker as error:
         message.merge_blocker = str(error)
@@ -247,4 +247,6 @@ def _diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
 
 def _field_name(aspect: Aspect, path: Path) -> str:
     """Formats a path the way `changes_between` does."""
-    return cut(".".join(json.dumps(name) if "." in name else name for name in (aspect, *path)))
+    return truncate_value(
+        ".".join(json.dumps(name) if "." in name else name for name in (aspect, *path))
+    )

@@ -11,7 +11,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.endorsement.entries import ImportCheck, NodeIndex
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment import hardware
 from controller.fleet.facts import Facts, authority_in, timestamp
 from controller.fleet.resource import ResourceKind
@@ -112,7 +112,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         """Adds whether the TPM has enrolled."""
         node_at = find_node(facts, f"nodes/{resource.spec.node}", resource.domain)
         if node_at and authority_in(facts).is_within(node_at.home.domain, resource.domain):
-            binding = binding_of(facts, node_at.home.domain, node_at.node_id)
+            binding = read_active_binding(facts, node_at.home.domain, node_at.node_id)
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment.hardware import (
     enrolling_domain,
     entry_at,
@@ -108,7 +108,7 @@ class ImportCheck(NamedTuple):
             )
         if not exists(facts, domain, f"nodes/{node}"):
             raise WrongState(f"node {node} was deleted, and ids are never used again")
-        binding = binding_of(facts, domain, node)
+        binding = read_active_binding(facts, domain, node)
         if not self.replace and not (binding and binding.endorsement_key == entry.fingerprint):
             raise WrongState(f"node {node} exists; with --replace, this TPM can become that node")
 

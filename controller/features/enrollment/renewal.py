@@ -14,7 +14,11 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
-from controller.fleet.attestation.bindings import in_force, point_of, recorded_binding
+from controller.fleet.attestation.bindings import (
+    binding_if_active,
+    encode_ec_point,
+    read_binding_record,
+)
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.enrollments import certificate_of
 from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
@@ -128,8 +132,8 @@ class Renewals:
 
     def _check_keeps_bound_key(self, client: ClientIdentity, key: EllipticCurvePublicKey) -> None:
         node = client.identity.name
-        binding = in_force(recorded_binding(self._replica.state, node, client.domain))
-        if binding is not None and point_of(key) != binding.tls_key:
+        binding = binding_if_active(read_binding_record(self._replica.state, node, client.domain))
+        if binding is not None and encode_ec_point(key) != binding.tls_key:
             raise EnrollmentRefused(
                 "RENEWAL_KEY_NOT_BOUND",
                 f"the keys of {node} are in its TPM, so its certificate is renewed only for the same key",

@@ -20,7 +20,7 @@ from controller.features.enrollment.manufacturers import check_not_lapsed
 from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.tpm_proofs import Claim
-from controller.fleet.attestation.bindings import in_force, recorded_binding
+from controller.fleet.attestation.bindings import binding_if_active, read_binding_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import OpenCounts, Record, queue_of, subject_of_tpm
@@ -155,7 +155,7 @@ class TpmEnrollments(Part):
             client = self._authenticator.of_presented(said.certificate, self._issuer.recovery)
             check_not_superseded(self._state, client)
         except KeyNotBound as refusal:
-            if in_force(recorded_binding(self._state, said.node, self._own_domain)):
+            if binding_if_active(read_binding_record(self._state, said.node, self._own_domain)):
                 client = refusal.client
         except (ClientRejected, EnrollmentRefused):
             return False  # A list or a token may admit the machine without it.

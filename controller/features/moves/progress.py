@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.moves.blockers import must_follow
-from controller.fleet.attestation.bindings import in_force
+from controller.fleet.attestation.bindings import binding_if_active
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
 from controller.fleet.revocation.nodes import is_node_revoked
@@ -57,7 +57,7 @@ def absent_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterato
 def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
     """Tells whether a node has got a certificate by enrolling in the source."""
     bound = facts.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
-    if bound is not None and in_force(bound.body()):
+    if bound is not None and binding_if_active(bound.body()):
         return bound.event().HasField("moved_from")
     write = facts.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
     return (

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import read_path, spell_path
+from controller.fleet.configuration_drift import format_path, parse_path
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
     Contribution,
@@ -41,7 +41,7 @@ def sources_by_path(effective: EffectiveState) -> dict[str, str]:
             contributions_by_key(contributions).items() if len(contributions) > 1 else ()
         ):
             if contribution.source != contributions[-1].source:
-                sources[f"{field}.{spell_path(keys)}"] = contribution.source
+                sources[f"{field}.{format_path(keys)}"] = contribution.source
     return sources
 
 
@@ -52,10 +52,10 @@ def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
     Raises `ValueError` if it cannot be read.
     """
     is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
-    asked = read_path(path) if is_governed else ()
+    asked = parse_path(path) if is_governed else ()
     fields = {*effective.contributions, *(field for _, field in effective.held_back)}
     for field in sorted(fields, key=lambda e: (e.component, GOVERNED_FIELDS.index(e.name))):
-        place = read_path(str(field))
+        place = parse_path(str(field))
         if not _overlap(asked, place):
             continue
         if field in effective.contributions:
@@ -70,7 +70,7 @@ def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iter
     decided = deciding(contributions, keys)
     keys_of: dict[str, list[str]] = {}
     for path, contribution in sorted(decided.items()):
-        keys_of.setdefault(contribution.source, []).append(spell_path(path))
+        keys_of.setdefault(contribution.source, []).append(format_path(path))
     reasons: dict[str, tuple[str, str]] = {}
     for number, contribution in reversed(list(enumerate(contributions))):
         if contribution.source not in (*keys_of, *reasons) and (

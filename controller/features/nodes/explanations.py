@@ -12,7 +12,7 @@ from controller.features.nodes.causes import causes_of
 from controller.features.nodes.history import event_message
 from controller.features.nodes.reads import whole_node
 from controller.fleet.assignment.rules import id_of
-from controller.fleet.configuration_drift import read_path, spell_path
+from controller.fleet.configuration_drift import format_path, parse_path
 from controller.fleet.desired.effective import (
     GOVERNED_FIELDS,
     EffectiveState,
@@ -287,7 +287,7 @@ def _path_of(field: str) -> str:
         raise InvalidField("field", f"is longer than {MAX_FIELD_BYTES} bytes")
     short_name, _, component = field.partition(".")
     if component and short_name in COMPONENT_PATHS:
-        return COMPONENT_PATHS[short_name].format(spell_path((component,)))
+        return COMPONENT_PATHS[short_name].format(format_path((component,)))
     query_field = BY_NAME.get(field)
     path = PATH_OVERRIDES.get(field) or (query_field.path if query_field is not None else field)
     if path.partition(".")[0] == MEASURED_FIELD:
@@ -317,7 +317,7 @@ def _value_at(node: dict[str, Any], path: str) -> Any:
     """Returns the value at a path, or None. Raises `InvalidWrite`."""
     value: Any = node
     try:
-        names = read_path(path)
+        names = parse_path(path)
     except ValueError as error:
         raise InvalidWrite(str(error), field="field") from error
     for name in names:

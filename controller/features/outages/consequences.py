@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import TypeVar
 
 from controller.features.conflicts.api import conflict_message
-from controller.fleet.audit.names import name_of
+from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.commands.delivery import DeliveryState, Target
 from controller.fleet.commands.messages import delivery_key, state_at
 from controller.rpc.paging import PageBudget
@@ -43,7 +43,7 @@ async def add_consequences(
             break
         shown.conflicts.append(conflict)
     unconfirmed = {
-        name_of(key.domain, key.subject)
+        audit_resource_name(key.domain, key.subject)
         for stream, numbers in events.items()
         async for key, number in _sliced(state.confirmations.waiting.get(stream, {}).items())
         if number in numbers

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 
 from controller.features.audit.reading import Cursor, entry_of
 from controller.fleet.audit.changes import changes_between
-from controller.fleet.audit.entries import NOT_SHOWN, add_changes
-from controller.fleet.audit.names import name_of
+from controller.fleet.audit.entries import UNAUDITED_ASPECTS, add_changes
+from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.facts import timestamp
 from controller.readmodel.lineage import joined, seen_by
 from controller.replica.replica import Replica
@@ -108,7 +108,7 @@ class Decisions:
         key, body = past.ref.key, past.write.body()
         aspect, replaced = key.aspect, seen_by(past.ref, past.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
-        is_by_person = is_member(past.write.principal) and aspect not in NOT_SHOWN
+        is_by_person = is_member(past.write.principal) and aspect not in UNAUDITED_ASPECTS
         if not (is_declared or is_by_person or aspect in (COMMAND_CANCEL, REVOCATION)):
             return None
         if aspect == EXISTENCE and body.exists:  # The value that was written with it says more.
@@ -116,7 +116,7 @@ class Decisions:
         record = audit_pb2.AuditRecord(
             principal=past.write.principal,
             verb="delete" if aspect == EXISTENCE else "set",
-            resource=name_of(key.domain, key.subject),
+            resource=audit_resource_name(key.domain, key.subject),
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             justification=getattr(body, "reason", ""),
         )

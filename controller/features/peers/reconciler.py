@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 from controller.fleet import set_back
-from controller.fleet.audit.entries import add_overruled, write_audit
+from controller.fleet.audit.entries import add_conflict_changes, write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
@@ -186,7 +186,7 @@ class FederationReconciler(Reconciler[str]):
                 due.siblings.get(Dot(Origin(s.controller, s.incarnation), s.sequence))
                 for s in record.siblings
             )
-            add_overruled(entry, list(filter(None, writes)))
+            add_conflict_changes(entry, list(filter(None, writes)))
             self.audit(proposal, record.domain, entry)
             if proposal.full:
                 return

@@ -22,8 +22,8 @@ from controller.features.rollouts.plan import listed
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_of
-from controller.fleet.audit.changes import changes_between, cut
-from controller.fleet.configuration_drift import spell_path
+from controller.fleet.audit.changes import changes_between, truncate_value
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import (
     Contribution,
     EffectiveState,
@@ -265,6 +265,8 @@ def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
         for keys in deciding([own]):
             winner = winners.get(keys) or next(iter(deciding(contributions, keys).values()), own)
             if winner.source != name and _value_of(winner, keys) != _value_of(own, keys):
-                path = f"{field}.{spell_path(keys)}" if keys else str(field)
+                path = f"{field}.{format_path(keys)}" if keys else str(field)
                 is_own = winner.source.startswith("nodes/")
-                yield _Effect(cut(path), overridden_by="node" if is_own else winner.source)
+                yield _Effect(
+                    truncate_value(path), overridden_by="node" if is_own else winner.source
+                )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.rollouts.plan import listed
-from controller.fleet.audit.changes import cut
-from controller.fleet.declared_secrets import replaced_secrets, secrets_of
+from controller.fleet.audit.changes import truncate_value
+from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import domain_views, is_same_revision
@@ -77,15 +77,19 @@ def removal_warnings(history: PolicyHistory) -> Iterator[str]:
 def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
     """Yields a warning for undeclared names in the component order. They are valid, because an undo can leave them."""
     if names := [
-        cut(each) for each in spec.strategy.component_order if each not in spec.components
+        truncate_value(each)
+        for each in spec.strategy.component_order
+        if each not in spec.components
     ]:
         yield f"componentOrder names {listed(names)}, which the policy does not declare"
 
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
     """Yields a warning if an edit, such as an undo or a revert, restores secrets that were replaced."""
-    added = set(secrets_of(spec)).difference(secrets_of(history.spec) if history.spec else ())
-    if restored := replaced_secrets(history, added):
+    added = set(iter_spec_secrets(spec)).difference(
+        iter_spec_secrets(history.spec) if history.spec else ()
+    )
+    if restored := find_replaced_secrets(history, added):
         yield (
             f"the edit restores a replaced secret: {listed(sorted(restored))}; "
             "set a new value if the earlier one must no longer be used"

@@ -9,7 +9,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.features.rollouts.plan import listed
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
-from controller.fleet.configuration_drift import spell_path
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changes, value_at
 from controller.fleet.supply.applications import why_impossible
@@ -103,7 +103,7 @@ class NodeUpdate:
         if removed := sorted(
             k for k in changes(new, old) if _has_value(old, k) and not _has_value(new, k)
         ):
-            yield f"values of {name} will be removed: {listed(map(spell_path, removed))}"
+            yield f"values of {name} will be removed: {listed(map(format_path, removed))}"
 
     def _known_versions(self, component: str) -> str:
         """Lists the newest versions of a component, to expose a typo."""

@@ -9,7 +9,7 @@ from controller.features.replicas.availability import AvailabilityMonitor
 from controller.features.replicas.content import ContentMethods
 from controller.features.replicas.copying import Copying
 from controller.features.replicas.reconciler import ReplicaReconciler
-from controller.fleet.attention.signals import AvailabilitySignal, CopiesSignal
+from controller.fleet.attention.signals import AvailabilitySignal, ContentReplicationSignal
 from controller.replica.directory import ReplicaDirectory
 from controller.rpc.host import Host
 from souverix.internal.v1 import content_pb2
@@ -36,6 +36,6 @@ def install(host: Host) -> None:
         )
         host.run_always(copying)
         host.before_serving(copying.begin)
-        host.signals.provide(CopiesSignal, content.signals)
+        host.signals.provide(ContentReplicationSignal, content.signals)
         if isinstance(host.replica.log, ArchivedLog):
             host.replica.log.complete_from(copying.segment)

@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.fleet.attention.signals import CopiesSignal
+from controller.fleet.attention.signals import ContentReplicationSignal
 from controller.replica.additions import PAGE_ITEMS, Additions, Item
 from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.replica import Replica
@@ -44,10 +44,10 @@ class ContentMethods(Part):
         """Returns the other replicas that are not known to have all that is here, each with the reason."""
         return self._blobs.additions.lacking(for_s) | self._payloads.additions.lacking(for_s)
 
-    def signals(self) -> Iterator[CopiesSignal]:
+    def signals(self) -> Iterator[ContentReplicationSignal]:
         """Yields the replicas that have lacked content for long."""
         for replica, reason in self.lacking(NOTICE_AFTER_S).items():
-            yield CopiesSignal(replica, reason)
+            yield ContentReplicationSignal(replica, reason)
 
     async def get_additions(
         self, request: content_pb2.GetAdditionsRequest, caller: Caller

@@ -1,1 +1,1 @@
-"""What the attention queue shares with the rest of the controller: its settings, and signals for its probes."""
+"""Settings and input signals that the attention queue shares with the rest of the controller."""

@@ -1,4 +1,4 @@
-"""What other parts of a controller measure for the attention queue, without knowing its checks."""
+"""Signals through which controller components report their health to the attention queue without depending on it."""
 
 from __future__ import annotations
 
@@ -14,50 +14,50 @@ S = TypeVar("S")
 
 
 class Signals:
-    """The providers of signals, by the type of their signals."""
+    """A registry of signal providers, keyed by signal type."""
 
     def __init__(self) -> None:
         self._providers: dict[type, list[Callable[[], Iterable[Any]]]] = defaultdict(list)
 
     def provide(self, signal_type: type[S], read: Callable[[], Iterable[S]]) -> None:
-        """Adds a provider. `read` returns its current signals, and must not block."""
+        """Registers a provider. `read` returns the provider's current signals and must not block."""
         self._providers[signal_type].append(read)
 
     def read(self, signal_type: type[S]) -> Iterator[S]:
-        """Yields the current signals of a type; none if nothing provides them."""
+        """Yields the current signals from every provider of `signal_type`."""
         for read in self._providers[signal_type]:
             yield from read()
 
 
 class BackupSignal(NamedTuple):
-    """The scheduled backups of a replica. Only backups that passed a test restore count."""
+    """The status of a replica's scheduled backups. Only backups that passed a test restore are considered."""
 
-    #: When the newest one was begun, in seconds since the epoch; None if there is none.
+    #: Start time of the latest backup in seconds since the epoch, or None if there is no backup.
     newest_s: float | None
     interval_s: float
-    #: Why the last attempt failed. Empty: it did not.
+    #: The error from the last attempt, or empty if the attempt succeeded.
     problem: str = ""
 
 
-class OldFeedSignal(NamedTuple):
-    """A feed of advisories is old."""
+class StaleFeedSignal(NamedTuple):
+    """An advisory feed is stale."""
 
     ecosystem: str
-    #: Of its content, such as "2026-01-01". Empty: it has had no whole archive.
+    #: The date of the feed's content, such as "2026-01-01". Empty if no complete archive has been imported.
     day: str
-    #: Whether an SBOM here or below names the ecosystem.
+    #: Whether any SBOM in this controller's subtree uses the ecosystem.
     is_needed: bool
 
 
 class FeedSourceSignal(NamedTuple):
-    """The last update of the feeds from a source has failed."""
+    """The last advisory feed update from a source failed."""
 
     source: str
     problem: str
 
 
-class CopiesSignal(NamedTuple):
-    """Another replica is not known to have all blobs and payloads of this one."""
+class ContentReplicationSignal(NamedTuple):
+    """Another replica may be missing some of this replica's blobs or payloads."""
 
     replica: str
     reason: str
@@ -73,18 +73,18 @@ class AvailabilitySignal(NamedTuple):
 
 
 class ProviderKeysSignal(NamedTuple):
-    """The keys of the OpenID provider at a replica."""
+    """The status of a replica's copy of the OIDC provider's signing keys."""
 
-    #: False: they are in a file that an operator replaces.
+    #: True if the keys are fetched from the provider, False if they are read from an operator-managed file.
     is_fetched: bool
-    #: Why they were not fetched or read the last time. Empty: they were.
+    #: The error from the last attempt to load the keys, or empty if the attempt succeeded.
     problem: str
-    #: Whether there are none, or a token has lately named a key that is not among them.
+    #: Whether tokens are being rejected, because no keys are loaded or a recent token used an unknown key.
     refuses: bool
 
 
 class VulnerabilityItem(NamedTuple):
-    """The content of an item about vulnerabilities. The fields are those of its condition."""
+    """The content of a vulnerability attention item. The fields mirror those of an attention condition."""
 
     domain: str
     subject: str
@@ -96,16 +96,16 @@ class VulnerabilityItem(NamedTuple):
 
 
 class VulnerabilitySignal(NamedTuple):
-    """What the feeds of a replica say about its nodes."""
+    """The result of matching a replica's advisory feeds against its nodes."""
 
-    #: None: nothing is matched yet.
+    #: None until the first matching pass has finished.
     items: Sequence[VulnerabilityItem] | None
-    #: Tells by domain and subject whether a cause may exist, also without an item.
+    #: Given a domain and a subject, returns whether the vulnerability may still exist even if `items` does not list it.
     may_exist: Callable[[str, str], bool]
 
 
 class RetirementNotice(NamedTuple):
-    """The parent has refused this controller, because its domain is retired."""
+    """The parent rejected this controller because the controller's domain is retired."""
 
     message: str
 
@@ -118,7 +118,7 @@ class UnknownToParent(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class HeldCertificate:
+class CertificateSignal:
     """A certificate that a controller depends on, or that a connected machine presents."""
 
     domain: str
@@ -126,17 +126,17 @@ class HeldCertificate:
     subject: str
     issue_time: datetime
     not_after: datetime
-    #: A command that shows more.
+    #: A command that shows details.
     next_step: str
-    #: Why the renewal fails. Empty: no known problem.
+    #: Why renewal is failing, or empty if there is no known problem.
     problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class AuthorityKeySignal:
-    """A problem with the PKCS#11 token of the domain's authority."""
+class CaKeySignal:
+    """A problem with the PKCS#11 token that stores the domain's CA key."""
 
     problem: str
     stops_issuing: bool
-    #: When the certificate of this replica expires.
+    #: When this replica's own certificate expires.
     own_not_after: datetime

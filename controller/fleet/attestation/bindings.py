@@ -1,4 +1,4 @@
-"""The binding of a node to the keys in its TPM."""
+"""TPM bindings, which tie a node to the keys in its TPM."""
 
 from __future__ import annotations
 
@@ -11,33 +11,38 @@ from federation.events.identifiers import Key
 from souverix.trust.keys import public_key_hash
 from souverix.v1.tpm_pb2 import TpmBinding
 
-#: How many endorsement keys of earlier TPMs are remembered: for more than a node has repairs in its life.
+#: Maximum number of former endorsement keys retained. A node is unlikely to have its TPM replaced this often.
 MAX_FORMER_KEYS = 16
 
 
-def binding_of(facts: Facts, domain: str, node: str) -> TpmBinding | None:
-    """Returns the binding of a node that lives in `domain`. None: it has none, or it is released."""
-    return in_force(TPM_BINDING.read(facts, domain, f"nodes/{node}"))
+def read_active_binding(facts: Facts, domain: str, node: str) -> TpmBinding | None:
+    """Returns the TPM binding of a node in `domain`, or None if the node is unbound or its binding was released."""
+    return binding_if_active(TPM_BINDING.read(facts, domain, f"nodes/{node}"))
 
 
-def in_force(recorded: TpmBinding | None) -> TpmBinding | None:
-    """Returns a value of the fact, unless it is a release."""
+def binding_if_active(recorded: TpmBinding | None) -> TpmBinding | None:
+    """Returns `recorded` if it is an active binding, or None if it is missing or released."""
     return recorded if recorded is not None and recorded.endorsement_key else None
 
 
-def recorded_binding(facts: Facts, node: str, within: str) -> TpmBinding | None:
-    """Returns the fact, also a release, in the node's home. `within` is as for `home_of`."""
+def read_binding_record(facts: Facts, node: str, within: str) -> TpmBinding | None:
+    """Returns the binding record from the node's home domain, even if the binding was released.
+
+    `within` is passed to the home domain lookup.
+    """
     subject = f"nodes/{node}"
     domains = state_of(facts).domains_of_subject.get(subject, ())
-    # Each call of each node asks this. Those without a TPM are spared the search for their home.
-    if all(facts.winner(Key(each, subject, TPM_BINDING)) is None for each in (within, *domains)):
+    # This runs on every node RPC, so skip the home domain lookup for nodes that have no TPM.
+    if all(
+        facts.winner(Key(domain, subject, TPM_BINDING)) is None for domain in (within, *domains)
+    ):
         return None
     home = home_of(facts, subject, within)
     return None if home is None else TPM_BINDING.read(facts, home.domain, subject)
 
 
 def former_keys(recorded: TpmBinding | None) -> list[str]:
-    """Returns the endorsement keys that a node has had, the latest first."""
+    """Returns a node's current and former endorsement keys, newest first."""
     if recorded is None:
         return []
     keys = (
@@ -48,8 +53,8 @@ def former_keys(recorded: TpmBinding | None) -> list[str]:
     return list(filter(None, keys))[:MAX_FORMER_KEYS]
 
 
-def released(recorded: TpmBinding, at_ms: int) -> TpmBinding:
-    """Returns the value that gives a TPM up. The node's certificates from before `at_ms` stay refused."""
+def build_released_binding(recorded: TpmBinding, at_ms: int) -> TpmBinding:
+    """Builds the record that releases a TPM binding. Node certificates issued before `at_ms` remain invalid."""
     return TpmBinding(
         time=timestamp(at_ms),
         former_endorsement_keys=former_keys(recorded),
@@ -58,12 +63,12 @@ def released(recorded: TpmBinding, at_ms: int) -> TpmBinding:
 
 
 def tls_key_hash(binding: TpmBinding) -> bytes:
-    """Returns the SHA-256 of the SubjectPublicKeyInfo of the TLS key of a binding in force."""
+    """Returns the SHA-256 of the SubjectPublicKeyInfo of an active binding's TLS key."""
     return public_key_hash(EllipticCurvePublicKey.from_encoded_point(SECP256R1(), binding.tls_key))
 
 
-def point_of(key: object) -> bytes:
-    """Returns a public key in the form of a binding. Empty if it is on no elliptic curve."""
+def encode_ec_point(key: object) -> bytes:
+    """Encodes a public key as an uncompressed EC point, as stored in bindings. Returns b"" for other key types."""
     if not isinstance(key, EllipticCurvePublicKey):
         return b""
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)

@@ -1,6 +1,7 @@
-"""The rules of an attestation policy that only a quote by a TPM fulfils (decision 173).
+"""Boot rules: attestation policy rules that only a TPM quote can satisfy.
 
-A boot rule is a rule without allowed values. So a controller that does not know it never finds it fulfilled.
+A boot rule is encoded as a register rule with no allowed values, so a controller that does not recognise the rule fails
+closed.
 """
 
 from __future__ import annotations
@@ -16,123 +17,155 @@ SECURE_BOOT: Final = "tpm.secure-boot"
 KERNEL: Final = "tpm.kernel"
 BOOT_RULES: Final = (SECURE_BOOT, KERNEL)
 
-#: Name of the boot log among the findings.
+#: The pseudo-register name used in findings about the boot log.
 BOOT_LOG: Final = "tpm.boot-log"
 
 _MISSING: Final = attestation_pb2.FINDING_REASON_MISSING
 _NOT_ALLOWED: Final = attestation_pb2.FINDING_REASON_NOT_ALLOWED
 
-_LOG_FAULTS: Final = {
-    attestation_pb2.BOOT_LOG_STATE_CHANGED: (_NOT_ALLOWED, "is not what the TPM has measured"),
-    attestation_pb2.BOOT_LOG_STATE_SHORTENED: (_NOT_ALLOWED, "is shortened"),
+_LOG_PROBLEMS: Final = {
+    attestation_pb2.BOOT_LOG_STATE_CHANGED: (_NOT_ALLOWED, "does not match the TPM's measurements"),
+    attestation_pb2.BOOT_LOG_STATE_SHORTENED: (_NOT_ALLOWED, "is truncated"),
     attestation_pb2.BOOT_LOG_STATE_MISSING: (_MISSING, "is missing"),
     attestation_pb2.BOOT_LOG_STATE_UNREADABLE: (_MISSING, "is unreadable"),
 }
 
 
-class Program(NamedTuple):
-    """An EFI program that an artifact states."""
+class EfiProgram(NamedTuple):
+    """An EFI program declared by an artifact."""
 
     coverage: Coverage
     is_kernel: bool
 
 
 class ReleasedPrograms:
-    """The EFI programs that artifacts state. It caches them, so make another when artifacts or verdicts change."""
+    """A cache of the EFI programs that artifacts declare. Create a new instance when artifacts or their verdicts
+    change.
+    """
 
     def __init__(self, supply_policy: AdmissionPolicy) -> None:
         self._supply_policy = supply_policy
-        self._programs: dict[tuple[str, str], dict[str, Program]] = {}
+        self._programs: dict[tuple[str, str], dict[str, EfiProgram]] = {}
 
-    def of(self, domain: str, rule_domain: str) -> Mapping[str, Program]:
-        """Returns the programs by digest, with their state in `domain`. Of several artifacts the best counts.
+    def of(self, domain: str, rule_domain: str) -> Mapping[str, EfiProgram]:
+        """Returns the declared programs by digest, with their verification status in `domain`.
 
-        Artifacts below `rule_domain` do not count: a lower domain cannot allow what a rule above forbids.
+        If several artifacts declare a program, the best status wins. Only artifacts of `rule_domain` and its ancestors
+        are considered, so that a subdomain cannot allow a program that the rule forbids.
         """
         if (domain, rule_domain) not in self._programs:
-            index, found = self._supply_policy.index, []
+            index, programs = self._supply_policy.index, []
             for artifact in (a for d in index.path(rule_domain) for a in index.all_artifacts(d)):
-                stated = artifact.write.body().measurements
-                has_programs = artifact.exists and (stated.kernels or stated.boot_loaders)
+                measurements = artifact.write.body().measurements
+                has_programs = artifact.exists and (
+                    measurements.kernels or measurements.boot_loaders
+                )
                 if has_programs and not index.why_held_back(artifact.claim):
                     coverage = self._supply_policy.evaluate(domain, artifact)
-                    found += [(e.digest, Program(coverage, is_kernel=True)) for e in stated.kernels]
-                    found += [
-                        (e.digest, Program(coverage, is_kernel=False)) for e in stated.boot_loaders
+                    programs += [
+                        (e.digest, EfiProgram(coverage, is_kernel=True))
+                        for e in measurements.kernels
                     ]
-            self._programs[domain, rule_domain] = dict(sorted(found, key=lambda e: _rank(e[1])))
+                    programs += [
+                        (e.digest, EfiProgram(coverage, is_kernel=False))
+                        for e in measurements.boot_loaders
+                    ]
+            self._programs[domain, rule_domain] = dict(sorted(programs, key=lambda e: _rank(e[1])))
         return self._programs[domain, rule_domain]
 
 
 class BootVerdict(NamedTuple):
-    """The result of the boot rules."""
+    """The result of evaluating the boot rules."""
 
     findings: tuple[RegisterFinding, ...] = ()
-    #: Name of the artifact that states the kernel. Empty: the rule does not apply or hold.
+    #: The artifact that declares the kernel. Empty if the kernel rule does not apply or is violated.
     kernel_artifact: str = ""
-    #: Whether the result depends on an artifact that waits for its verdict.
+    #: Whether the result depends on an artifact whose verification is still pending.
     is_open: bool = False
 
 
 def appraise_boot(
     boot: MeasuredBoot | None, rules: Mapping[str, str], domain: str, released: ReleasedPrograms
 ) -> BootVerdict:
-    """Applies boot rules, each with the domain that sets it, to a node of `domain`. `boot` is None without a quote."""
+    """Evaluates the boot rules for a node.
+
+    Args:
+        boot: The node's measured boot, or None if the node sent no TPM quote.
+        rules: Maps each boot rule to the domain that sets it.
+        domain: The node's domain.
+        released: The EFI programs that artifacts declare.
+    """
     if not rules:
         return BootVerdict()
     if boot is None:
-        return _broken(min(rules), _MISSING, "its keys are in no TPM, so nothing proves its boot")
+        return _failure_verdict(
+            min(rules),
+            _MISSING,
+            "measured boot cannot be verified because the node's keys are not in a TPM",
+        )
     if boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
-        return _faulty_log(boot)
-    # The rule for kernels needs it, too. Without it, GRUB starts kernels that are not measured into PCR 4.
+        return _invalid_log_verdict(boot)
+    # The kernel rule also requires secure boot. Without it, GRUB can start kernels that are not measured into PCR 4.
     if boot.secure_boot == attestation_pb2.SECURE_BOOT_STATE_OFF:
-        return _broken(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
+        return _failure_verdict(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
     if boot.secure_boot != attestation_pb2.SECURE_BOOT_STATE_ON:
-        return _broken(SECURE_BOOT, _MISSING, "the firmware has not measured secure boot")
+        return _failure_verdict(
+            SECURE_BOOT, _MISSING, "the firmware did not measure the secure boot state"
+        )
     if KERNEL not in rules:
         return BootVerdict()
     return _appraise_programs(boot, released.of(domain, rules[KERNEL]), rules[KERNEL])
 
 
-def log_contradictions(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
-    """Returns what fails a node without a boot rule: a log that its TPM contradicts, unless it is accepted."""
+def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
+    """Returns a finding if the boot log contradicts the TPM and an operator has not accepted that log.
+
+    This check applies even if the policy has no boot rules.
+    """
     if boot.digest == accepted_digest:
         return ()
-    return tuple(each for each in _faulty_log(boot).findings if each.reason == _NOT_ALLOWED)
+    return tuple(
+        finding for finding in _invalid_log_verdict(boot).findings if finding.reason == _NOT_ALLOWED
+    )
 
 
-def _faulty_log(boot: MeasuredBoot) -> BootVerdict:
-    reason, fault = _LOG_FAULTS.get(boot.log_state, (_MISSING, "cannot be checked"))
-    return _broken(BOOT_LOG, reason, f"the boot log {fault}: {boot.message}")
+def _invalid_log_verdict(boot: MeasuredBoot) -> BootVerdict:
+    reason, problem = _LOG_PROBLEMS.get(boot.log_state, (_MISSING, "cannot be checked"))
+    return _failure_verdict(BOOT_LOG, reason, f"the boot log {problem}: {boot.message}")
 
 
 def _appraise_programs(
-    boot: MeasuredBoot, stated: Mapping[str, Program], rule_domain: str
+    boot: MeasuredBoot, declared_programs: Mapping[str, EfiProgram], rule_domain: str
 ) -> BootVerdict:
-    """Every program must be of a release. Otherwise any kernel could append the digest of a released one."""
+    """Checks that every booted EFI program belongs to a verified release.
+
+    Checking only the kernel is not enough: a rogue kernel could extend the PCR with the digest of a released kernel.
+    """
     for number, digest in enumerate(boot.programs, 1):
-        if digest not in stated:
-            why = f"no artifact of {rule_domain} or above states it"
-        elif (coverage := stated[digest].coverage).state and not coverage.is_verified:
-            why = coverage.message
+        if digest not in declared_programs:
+            reason = f"no artifact in {rule_domain} or its ancestors declares the program"
+        elif (coverage := declared_programs[digest].coverage).state and not coverage.is_verified:
+            reason = coverage.message
         else:
             continue
-        text = f"EFI program {number} of {len(boot.programs)} is of no verified release: {why}"
-        return _broken(KERNEL, _NOT_ALLOWED, text, digest)
-    programs = [stated[digest] for digest in boot.programs]
-    kernel = next((each for each in programs if each.is_kernel), None)
+        message = f"EFI program {number} of {len(boot.programs)} does not belong to a verified release: {reason}"
+        return _failure_verdict(KERNEL, _NOT_ALLOWED, message, digest)
+    programs = [declared_programs[digest] for digest in boot.programs]
+    kernel = next((program for program in programs if program.is_kernel), None)
     if kernel is None:
-        return _broken(KERNEL, _MISSING, "none of its EFI programs is stated as a kernel")
-    if not all(each.coverage.is_verified for each in programs):
+        return _failure_verdict(
+            KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel"
+        )
+    if not all(program.coverage.is_verified for program in programs):
         return BootVerdict(is_open=True)
     return BootVerdict(kernel_artifact=kernel.coverage.artifact)
 
 
-def _rank(program: Program) -> tuple[bool, bool, bool]:
+def _rank(program: EfiProgram) -> tuple[bool, bool, bool]:
     return program.coverage.is_verified, not program.coverage.state, program.is_kernel
 
 
-def _broken(
+def _failure_verdict(
     name: str, reason: attestation_pb2.FindingReason, message: str, measured: str = ""
 ) -> BootVerdict:
     finding = RegisterFinding(register=name, reason=reason, message=message, measured=measured)

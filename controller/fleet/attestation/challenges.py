@@ -1,6 +1,7 @@
-"""The open attestation challenges.
+"""Tracks outstanding attestation challenges.
 
-Each challenge is valid once, for a limited time, and on one link. Times are monotonic seconds.
+A challenge can be answered once, for a limited time, and only on the connection that carried it. Times are in seconds
+on the monotonic clock.
 """
 
 from __future__ import annotations
@@ -10,42 +11,42 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.attestation.statement import StatementRejected
 from souverix.trust.agent_proofs import Attester
 from souverix.v1.attestation_pb2 import MeasuredBoot
 
-#: How long a challenge is valid, in seconds: enough for a slow host that measures itself.
+#: Challenge lifetime. Long enough for a slow host to take its measurements.
 CHALLENGE_TTL_S: Final = 30.0
 
-#: Age up to which a challenge is extended on a slow link. It bounds how old the measurements of a statement can be.
+#: Maximum age to which a challenge is extended on a slow link. This limits the age of the measurements in a statement.
 MAX_CHALLENGE_AGE_S: Final = 600.0
 
-#: Most open challenges, one per node. So many statements can arrive at once; verifying one takes well under a
-#: millisecond. Other nodes are challenged when an answer arrives or a challenge expires.
+#: Maximum number of outstanding challenges (one per node). This limits the size of a burst of statements, each of which
+#: takes well under a millisecond to verify. Other nodes wait until a challenge is answered or expires.
 MAX_OUTSTANDING: Final = 1024
 
-#: How many ended challenges are remembered. They show whether a statement is repeated, late or unsolicited.
+#: Number of closed challenges retained, to distinguish replayed, late and unsolicited statements.
 MAX_REMEMBERED: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """One challenge. `link` identifies one connection of the node."""
+    """An attestation challenge. `link` identifies the node connection that carried it."""
 
     nonce: bytes
     attester: Attester
     link: bytes
     made_s: float
-    #: Time of the operator's request that was open when the challenge was made. None: there was none.
+    #: Time of the operator's attestation request that was pending when the challenge was created, if any.
     demand_ms: int | None
-    #: Time that was added to its validity.
+    #: Extra time added to the challenge's lifetime.
     extension_s: float = 0.0
-    #: The boot whose log the node need not send again. None: there is none.
+    #: The boot that the controller has already evaluated, if any. The node does not need to resend that boot log.
     known_boot: MeasuredBoot | None = None
 
 
 class Challenges:
-    """All challenges of one leadership."""
+    """The challenges issued during one leadership term."""
 
     def __init__(self, ttl_s: float = CHALLENGE_TTL_S, capacity: int = MAX_OUTSTANDING) -> None:
         self._ttl_s = ttl_s
@@ -58,17 +59,29 @@ class Challenges:
 
     @property
     def is_full(self) -> bool:
-        """Returns whether no further node can be challenged now."""
+        """Whether the limit on outstanding challenges has been reached."""
         return len(self._open) >= self._capacity
 
     def make(self, challenge: Challenge) -> None:
-        """Adds a challenge. It replaces an earlier one of the same node. The caller must check `is_full` first."""
+        """Adds a challenge, replacing any earlier challenge for the same node. The caller must check
+        `is_full` first.
+        """
         self.drop(challenge.attester.node)
         self._open[challenge.attester.node] = challenge
 
     def take(self, node: str, link: bytes, nonce: bytes, now_s: float) -> Challenge:
-        """Returns the challenge that a statement answers, and removes it. Raises `StatementRefused`. A statement for
-        another challenge does not affect the open one.
+        """Removes and returns the challenge that a statement answers.
+
+        A statement with the wrong nonce or connection leaves the outstanding challenge in place.
+
+        Args:
+            node: The node that sent the statement.
+            link: The ID of the connection that carried the statement.
+            nonce: The nonce in the statement.
+            now_s: The current monotonic time.
+
+        Raises:
+            StatementRejected: If the statement is replayed, late or unsolicited.
         """
         challenge = self._open.get(node)
         if challenge is None or challenge.nonce != nonce or challenge.link != link:
@@ -81,7 +94,7 @@ class Challenges:
         return challenge
 
     def drop(self, node: str) -> None:
-        """Removes a node's challenge, because its link is gone."""
+        """Cancels a node's challenge, for example because the node disconnected."""
         challenge = self._open.pop(node, None)
         if challenge is not None:
             self._remember(challenge.nonce, "LATE")
@@ -89,7 +102,10 @@ class Challenges:
     def unanswered(
         self, now_s: float, is_delayed: Callable[[Challenge], bool] = lambda challenge: False
     ) -> list[str]:
-        """Removes the expired challenges, and returns their nodes. Those whose answer `is_delayed` are extended."""
+        """Removes expired challenges and returns the names of their nodes.
+
+        A challenge for which `is_delayed` returns true is extended instead, up to `MAX_CHALLENGE_AGE_S`.
+        """
         expired_nodes = []
         while self._open:
             node, oldest = next(iter(self._open.items()))
@@ -111,21 +127,21 @@ class Challenges:
         return self._ends_s(next(iter(self._open.values())))
 
     def clear(self) -> None:
-        """Forgets everything. Called when another leadership begins."""
+        """Discards all challenges. Called when a new leadership term starts."""
         self._open.clear()
         self._closed_reasons.clear()
 
     def _ends_s(self, challenge: Challenge) -> float:
         return challenge.made_s + challenge.extension_s + self._ttl_s
 
-    def _refusal(self, nonce: bytes) -> StatementRefused:
+    def _refusal(self, nonce: bytes) -> StatementRejected:
         reason = self._closed_reasons.get(nonce, "UNSOLICITED")
         detail = {
-            "REPLAYED": "its challenge was answered before; each is good for one statement",
-            "LATE": f"its challenge has ended; each is good for {self._ttl_s:g} s, over one link",
-            "UNSOLICITED": "no challenge with its nonce was made for this link",
+            "REPLAYED": "the challenge has already been answered and cannot be reused",
+            "LATE": f"the challenge has expired; it must be answered within {self._ttl_s:g}s on the same connection",
+            "UNSOLICITED": "the nonce does not match any challenge issued on this connection",
         }
-        return StatementRefused(reason, detail[reason])
+        return StatementRejected(reason, detail[reason])
 
     def _remember(self, nonce: bytes, reason: str) -> None:
         self._closed_reasons[nonce] = reason

@@ -1,6 +1,7 @@
-"""Finds copied and restored TPMs: for one attestation key, the counters in quotes only grow.
+"""Detects cloned and restored TPMs. For a given attestation key, the counters in successive quotes never decrease.
 
-The clock alone steps back after a power cut, but then the number of boots has grown. A cleared TPM has another key.
+The TPM clock can go backwards after a power loss, but the boot count then increases, and it is compared first. A
+cleared TPM has a different key.
 """
 
 from __future__ import annotations
@@ -12,43 +13,51 @@ from controller.fleet.facts import timestamp
 from souverix.v1 import attestation_pb2
 from souverix.v1.attestation_pb2 import CounterRegression, TpmAttestation, TpmCounters
 
-#: Name of the counters among the findings.
+#: The pseudo-register name used in findings about TPM counters.
 COUNTERS: Final = "tpm.counters"
 
-#: Most keys whose counters are kept in memory: more than a controller has links. Others are compared with the record.
+#: Maximum number of keys whose counters are cached, which exceeds a controller's connection count. Quotes from evicted
+#: keys are compared with the recorded attestation.
 MAX_KEYS: Final = 131_072
 
-#: Boots, resumptions, and the clock in milliseconds.
+#: Boot count, resume count, and TPM clock in milliseconds.
 Counters = tuple[int, int, int]
 
 NO_COUNTERS: Final[Counters] = (0, 0, 0)
 
 
 class LastCounters:
-    """The counters of the last quote by each attestation key. Not every quote is recorded."""
+    """Caches the counters of each attestation key's latest quote, because not every quote is written to the log."""
 
     def __init__(self) -> None:
         self._by_key: OrderedDict[bytes, Counters] = OrderedDict()
 
     def exchange(self, key: bytes, counters: TpmCounters) -> Counters:
-        """Keeps the counters of a quote, and returns those of the one before."""
-        before = self._by_key.pop(key, NO_COUNTERS)
-        self._by_key[key] = _ordered(counters)
+        """Stores a quote's counters and returns the counters of the previous quote."""
+        previous = self._by_key.pop(key, NO_COUNTERS)
+        self._by_key[key] = _as_tuple(counters)
         if len(self._by_key) > MAX_KEYS:
             self._by_key.popitem(last=False)
-        return before
+        return previous
 
 
-def open_step_back(
+def find_counter_regression(
     counters: TpmCounters, last: Counters, recorded: TpmAttestation, accepted_ms: int, now_ms: int
 ) -> CounterRegression | None:
-    """Returns the step back in this quote, or an earlier one unless it is that of `accepted_ms`.
+    """Returns the counter regression in this quote, or an earlier regression that no operator has accepted yet.
 
-    It stays, because the counters of a copy catch up. `last` and `recorded` must be of the same key, or empty.
+    A regression persists until it is accepted, because a clone's counters eventually catch up.
+
+    Args:
+        counters: The counters in the new quote.
+        last: The cached counters of the previous quote from the same key, or `NO_COUNTERS`.
+        recorded: The recorded attestation for the same key, or an empty message.
+        accepted_ms: The time of the last regression that an operator accepted.
+        now_ms: The current time, in milliseconds since the epoch.
     """
-    before = max(last, _ordered(recorded.counters))
+    before = max(last, _as_tuple(recorded.counters))
     recorded_ms = recorded.counter_regression.time.ToMilliseconds()
-    if _ordered(counters) < before:
+    if _as_tuple(counters) < before:
         return CounterRegression(
             time=timestamp(max(now_ms, recorded_ms + 1, accepted_ms + 1)),
             before=TpmCounters(reset_count=before[0], restart_count=before[1], clock_ms=before[2]),
@@ -57,18 +66,19 @@ def open_step_back(
     return recorded.counter_regression if recorded_ms > accepted_ms else None
 
 
-def step_back_finding(step: CounterRegression) -> attestation_pb2.RegisterFinding:
-    """Describes a step back."""
+def build_regression_finding(regression: CounterRegression) -> attestation_pb2.RegisterFinding:
+    """Builds the attestation finding for a counter regression."""
     before, after = (
-        f"boot {each.reset_count}.{each.restart_count} at {each.clock_ms} ms"
-        for each in (step.before, step.after)
+        f"boot {counters.reset_count}.{counters.restart_count} at {counters.clock_ms} ms"
+        for counters in (regression.before, regression.after)
     )
     return attestation_pb2.RegisterFinding(
         register=COUNTERS,
         reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH,
-        message=f"the TPM was cloned, or restored from a snapshot: it went back from {before} to {after}",
+        message="the TPM was cloned or restored from a snapshot: its counters went backwards from "
+        f"{before} to {after}",
     )
 
 
-def _ordered(counters: TpmCounters) -> Counters:
+def _as_tuple(counters: TpmCounters) -> Counters:
     return counters.reset_count, counters.restart_count, counters.clock_ms

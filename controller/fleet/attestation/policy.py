@@ -1,8 +1,7 @@
-"""The attestation policy of a domain, combined from the policies along its path, and the appraisal of statements
-against it.
+"""Merges the attestation policies of a domain and its ancestors, and appraises statements against the result.
 
-A lower domain can require more, but never less. All rules of all levels must hold, and pinned registers add up. The
-shortest times and the most severe action apply.
+A subdomain can tighten the policy but never relax it. The rules and pinned registers of all levels apply, along with
+the shortest durations and the most severe failure action.
 """
 
 from __future__ import annotations
@@ -24,56 +23,58 @@ from controller.fleet.attestation.baseline import (
 )
 from controller.fleet.attestation.boot_rules import BOOT_RULES
 from controller.fleet.attestation.statement import Measurements
-from controller.fleet.attestation.states import Evidence
+from controller.fleet.attestation.states import AttestationEvidence
 from controller.fleet.facts import Facts, state_of
 from federation.events.aspects import ATTESTATION_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import attestation_pb2
 
-#: Default interval between challenges of a node. Changes are noticed within an hour, and a controller with a hundred
-#: thousand nodes judges thirty statements a second.
+#: Default interval between challenges to a node. Changes are detected within an hour, and a controller with 100,000
+#: nodes appraises about 30 statements per second.
 DEFAULT_INTERVAL_MS: Final = 3_600_000
 
-#: Default validity of a verification, in intervals. Allows for one lost challenge and a short outage of the link.
+#: Default lifetime of a verification, in intervals. Tolerates one lost challenge and a short link outage.
 DEFAULT_AGE_INTERVALS: Final = 3
 
-#: Size of the cache of combined policies, keyed by their events.
+#: Size of the merged policy cache, which is keyed by the policy events.
 MERGE_CACHE_SIZE: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
-    """The effective policy of a domain."""
+class EffectiveAttestationPolicy:
+    """A domain's effective attestation policy."""
 
-    #: Pairs of a register and its allowed values. All must hold.
+    #: (register, allowed values) pairs, all of which must be satisfied.
     rules: tuple[tuple[str, frozenset[str]], ...]
     pinned: frozenset[str]
     interval_ms: int
     max_age_ms: int
     on_failure: int
-    #: The boot rules, each with the topmost domain that sets it.
+    #: Maps each boot rule to the topmost domain that sets it.
     boot_rules: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def has_expectations(self) -> bool:
-        """Returns whether anything is expected. Only then must nodes attest."""
+        """Whether the policy checks anything. Nodes are only required to attest if it does."""
         return bool(self.rules or self.pinned or self.boot_rules)
 
 
-def expected_in(facts: Facts, domain: str) -> Expected:
-    """Returns the effective policy for the nodes of a domain."""
+def resolve_attestation_policy(facts: Facts, domain: str) -> EffectiveAttestationPolicy:
+    """Returns the effective attestation policy for the nodes in a domain."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
     winners = (
         facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
     )
     pairs = zip(path, winners, strict=True)
-    return _merged(tuple((owner, winner.raw) for owner, winner in pairs if winner is not None))
+    return _merge_policies(
+        tuple((owner, winner.raw) for owner, winner in pairs if winner is not None)
+    )
 
 
-def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
-    """Returns the same as `expected_in`, as a protobuf message."""
-    expected = expected_in(facts, domain)
+def effective_policy_spec(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
+    """Returns a domain's effective attestation policy as a protobuf message."""
+    expected = resolve_attestation_policy(facts, domain)
     spec = attestation_pb2.AttestationPolicySpec(
         pinned_registers=sorted(expected.pinned),
         interval=timedelta(milliseconds=expected.interval_ms),
@@ -88,7 +89,7 @@ def effective_policy(facts: Facts, domain: str) -> attestation_pb2.AttestationPo
 
 
 @lru_cache(MERGE_CACHE_SIZE)
-def _merged(events: tuple[tuple[str, bytes], ...]) -> Expected:
+def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestationPolicy:
     boot_rules: dict[str, str] = {}
     rules: list[tuple[str, frozenset[str]]] = []
     pinned: set[str] = set()
@@ -109,11 +110,10 @@ def _merged(events: tuple[tuple[str, bytes], ...]) -> Expected:
             ages.append(spec.max_age.ToMilliseconds())
     interval_ms = min(intervals, default=DEFAULT_INTERVAL_MS)
     max_age_ms = min(ages, default=DEFAULT_AGE_INTERVALS * interval_ms)
-    return Expected(
+    return EffectiveAttestationPolicy(
         tuple(rules),
         frozenset(pinned),
-        # At least two challenges within the validity time. Otherwise a verification could expire between two
-        # challenges.
+        # Challenge at least twice per `max_age`, so that a verification cannot expire between challenges.
         min(interval_ms, max_age_ms // 2),
         max_age_ms,
         action or attestation_pb2.FAILURE_ACTION_ATTENTION,
@@ -121,7 +121,7 @@ def _merged(events: tuple[tuple[str, bytes], ...]) -> Expected:
     )
 
 
-#: Name of the attestation key among the findings.
+#: The pseudo-register name used in findings about the attestation key.
 KEY: Final = "key"
 
 _R = attestation_pb2.FindingReason
@@ -132,60 +132,73 @@ MeasuredPart = attestation_pb2.MeasuredPart
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
-    """Evidence for one node. `statement` is the appraised statement, or None if there is none."""
+class AttestationVerdict:
+    """The result of appraising a node. `statement` is None if there was no statement to appraise."""
 
-    evidence: Evidence
+    evidence: AttestationEvidence
     statement: Measurements | None = None
     findings: tuple[Finding, ...] = ()
-    #: The new baseline, if values were accepted at first use or with an update. None: unchanged.
+    #: The new baseline if values were accepted on first use or through an update, otherwise None.
     new_baseline: Baseline | None = None
-    #: The registers that an update has changed, if this statement is the first with it installed.
+    #: The registers that an update changed. Set only for the first statement after the update was installed.
     updated: tuple[str, ...] = ()
 
 
 def appraise(
     measurements: Measurements,
-    expected: Expected,
+    expected: EffectiveAttestationPolicy,
     baseline: Baseline,
     tpm_findings: tuple[Finding, ...] = (),
-) -> Verdict:
-    """Compares a statement with the policy and the baseline. New values are accepted at first use only if everything
-    else holds. So a node that breaks a rule cannot set its baseline. `tpm_findings` are about its boot and counters.
+) -> AttestationVerdict:
+    """Compares a statement with the policy and the baseline.
+
+    New values are trusted on first use only if every other check passes, so a node that violates a rule cannot
+    establish its baseline.
+
+    Args:
+        measurements: The content of the verified statement.
+        expected: The effective attestation policy.
+        baseline: The node's accepted measurements.
+        tpm_findings: Findings from the boot and TPM counter checks.
     """
     if not expected.has_expectations and not baseline.public_key:
-        return Verdict(Evidence.NOT_EVALUATED, measurements)
-    findings = tpm_findings + _findings(measurements, expected, baseline)
+        return AttestationVerdict(AttestationEvidence.NOT_EVALUATED, measurements)
+    findings = tpm_findings + _collect_findings(measurements, expected, baseline)
     if findings:
-        return Verdict(Evidence.CONTRADICTS, measurements, findings)
-    checked = expected.pinned | {name for name, _ in expected.rules}
-    if CONFIGURATION in checked and uninspected_components(measurements):
+        return AttestationVerdict(AttestationEvidence.CONTRADICTS, measurements, findings)
+    checked_registers = expected.pinned | {name for name, _ in expected.rules}
+    if CONFIGURATION in checked_registers and uninspected_components(measurements):
         # An unknown configuration neither fails nor renews the attestation.
-        return Verdict(Evidence.SILENT)
+        return AttestationVerdict(AttestationEvidence.SILENT)
     if not expected.has_expectations:
-        return Verdict(Evidence.NOT_EVALUATED, measurements)
-    new = {
+        return AttestationVerdict(AttestationEvidence.NOT_EVALUATED, measurements)
+    first_use_values = {
         name: measurements.registers[name]
         for name in expected.pinned
         if name not in baseline.registers
     }
-    files = baseline.files or _files_in(measurements, expected, {**baseline.registers, **new})
+    files = baseline.files or _pinned_file_digests(
+        measurements, expected, {**baseline.registers, **first_use_values}
+    )
     new_baseline = replace(
         baseline,
-        registers={**baseline.registers, **new},
+        registers={**baseline.registers, **first_use_values},
         public_key=measurements.public_key,
         files=files,
     )
     if CONFIGURATION in expected.pinned and not new_baseline.knows_configurations:
         parts = measurements.parts_of(CONFIGURATION)
         new_baseline = replace(new_baseline, configurations=dict(parts[:MAX_FILES]))
-    return Verdict(
-        Evidence.HOLDS, measurements, (), new_baseline if new_baseline != baseline else None
+    return AttestationVerdict(
+        AttestationEvidence.HOLDS,
+        measurements,
+        (),
+        new_baseline if new_baseline != baseline else None,
     )
 
 
-def _files_in(
-    measurements: Measurements, expected: Expected, accepted: Mapping[str, str]
+def _pinned_file_digests(
+    measurements: Measurements, expected: EffectiveAttestationPolicy, accepted: Mapping[str, str]
 ) -> dict[str, str]:
     """Returns the digests of the measured files, if their register is pinned and has its accepted value."""
     if FILES not in expected.pinned or measurements.registers[FILES] != accepted[FILES]:
@@ -194,27 +207,41 @@ def _files_in(
     return dict(parts) if len(parts) <= MAX_FILES else {}
 
 
-def accepted(
-    registers: Mapping[str, str], public_key: bytes, expected: Expected, baseline: Baseline
+def accept_measurements(
+    registers: Mapping[str, str],
+    public_key: bytes,
+    expected: EffectiveAttestationPolicy,
+    baseline: Baseline,
 ) -> Baseline:
-    """Returns the baseline after an operator has accepted the measurements. Replaces only the pinned registers.
+    """Returns the baseline after an operator has accepted a node's measurements.
 
-    If the files have changed, their digests follow with the next statement, which the acceptance demands.
+    If the measured files have changed, the per-file digests are cleared. Accepting triggers a new attestation, which
+    fills them in again.
+
+    Args:
+        registers: The measured register values, by name.
+        public_key: The attestation key to accept.
+        expected: The effective policy. Only the registers that it pins are replaced.
+        baseline: The current baseline.
     """
     retained = {n: v for n, v in baseline.registers.items() if n not in expected.pinned}
-    new = {name: registers[name] for name in expected.pinned if name in registers}
-    files = baseline.files if new.get(FILES) == baseline.registers.get(FILES) else {}
-    return replace(baseline, registers={**retained, **new}, public_key=public_key, files=files)
+    accepted_values = {name: registers[name] for name in expected.pinned if name in registers}
+    files = baseline.files if accepted_values.get(FILES) == baseline.registers.get(FILES) else {}
+    return replace(
+        baseline, registers={**retained, **accepted_values}, public_key=public_key, files=files
+    )
 
 
-def forbidden(registers: Mapping[str, str], expected: Expected) -> list[str]:
-    """Returns registers that break the domain's rules, or are missing. An operator cannot accept these."""
-    broken = {name for name, allowed in expected.rules if registers.get(name) not in allowed}
-    return sorted(broken | {name for name in expected.pinned if name not in registers})
+def find_forbidden_registers(
+    registers: Mapping[str, str], expected: EffectiveAttestationPolicy
+) -> list[str]:
+    """Returns the registers that violate a policy rule or are missing. An operator cannot accept these."""
+    violations = {name for name, allowed in expected.rules if registers.get(name) not in allowed}
+    return sorted(violations | {name for name in expected.pinned if name not in registers})
 
 
-def _findings(
-    measurements: Measurements, expected: Expected, baseline: Baseline
+def _collect_findings(
+    measurements: Measurements, expected: EffectiveAttestationPolicy, baseline: Baseline
 ) -> tuple[Finding, ...]:
     findings: dict[str, Finding] = {}
 
@@ -226,7 +253,7 @@ def _findings(
             register=name, reason=reason, measured=measured, expected=expected_value
         )
 
-    # The binding decides which key may sign a quote.
+    # For a quote, the key has already been checked against the TPM binding.
     if measurements.tpm is None and baseline.public_key not in (b"", measurements.public_key):
         add(KEY, _R.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
     for name, allowed in expected.rules:

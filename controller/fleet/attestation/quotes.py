@@ -1,19 +1,21 @@
-"""Checks the answer to a challenge. From a node that is bound to a TPM, only a quote by its attestation key counts."""
+"""Verifies challenge responses. A node that is bound to a TPM must respond with a quote signed by its
+attestation key.
+"""
 
 from __future__ import annotations
 
 import hashlib
 from typing import Final
 
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.record import Submission
 from controller.fleet.attestation.statement import (
-    StatementRefused,
-    check_form,
-    measurements_in,
-    read_statement,
+    StatementRejected,
+    extract_measurements,
+    validate_statement,
+    verify_statement,
 )
 from controller.fleet.facts import Facts
 from federation.events.aspects import ATTESTATION
@@ -33,17 +35,17 @@ from souverix.trust.agent_proofs import (
 from souverix.v1 import attestation_pb2
 from souverix.v1.attestation_pb2 import MeasuredBoot, TpmAttestation, TpmCounters
 
-#: Most characters that are recorded of an agent's error: a path and a cause.
+#: Maximum recorded length of an agent's error message. Enough for a path and a cause.
 MAX_ERROR_CHARACTERS: Final = 400
 
 
-def known_boot(facts: Facts, domain: str, node: str) -> MeasuredBoot | None:
-    """Returns the recorded result of replaying the boot log of a node, or None."""
+def read_known_boot(facts: Facts, domain: str, node: str) -> MeasuredBoot | None:
+    """Returns the recorded result of replaying a node's boot log, or None."""
     recorded = ATTESTATION.read(facts, domain, f"nodes/{node}")
     return recorded.tpm.boot if recorded is not None and recorded.tpm.boot.digest else None
 
 
-def read_answer(
+def verify_challenge_response(
     facts: Facts,
     domain: str,
     challenge: Challenge,
@@ -51,70 +53,90 @@ def read_answer(
     verifier: Verifier,
     last_counters: LastCounters,
 ) -> Submission:
-    """Checks the statement that answers a challenge, and notes a quote's counters. Raises `StatementRefused`."""
+    """Verifies the response to a challenge and returns it as a submission for appraisal.
+
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        challenge: The challenge being answered.
+        statement: The node's response.
+        verifier: Verifies the signature if the node is not bound to a TPM.
+        last_counters: The TPM counter cache, which is updated from the quote.
+
+    Raises:
+        StatementRejected: If the statement is malformed or not correctly signed.
+    """
     attester = challenge.attester
-    binding = binding_of(facts, domain, attester.node)
+    binding = read_active_binding(facts, domain, attester.node)
     if binding is None:
-        measurements = read_statement(statement, attester, verifier)
+        measurements = verify_statement(statement, attester, verifier)
         return Submission(attester.node, domain, measurements, challenge.demand_ms)
-    quoted = _verified_quote(statement, attester, binding.attestation_key)
+    quoted = _verify_quote(statement, attester, binding.attestation_key)
     reset, restart, clock_ms = quoted.counters
     tpm = TpmAttestation(
         counters=TpmCounters(reset_count=reset, restart_count=restart, clock_ms=clock_ms),
-        boot=_boot_of(statement, quoted, challenge.known_boot),
+        boot=_evaluate_boot(statement, quoted, challenge.known_boot),
     )
-    before = last_counters.exchange(statement.public_key, tpm.counters)
-    measurements = measurements_in(statement, attester, tpm)
-    return Submission(attester.node, domain, measurements, challenge.demand_ms, before)
+    previous_counters = last_counters.exchange(statement.public_key, tpm.counters)
+    measurements = extract_measurements(statement, attester, tpm)
+    return Submission(attester.node, domain, measurements, challenge.demand_ms, previous_counters)
 
 
-def _verified_quote(statement: AttestationStatement, attester: Attester, key: bytes) -> Attest:
-    check_form(statement)
+def _verify_quote(statement: AttestationStatement, attester: Attester, key: bytes) -> Attest:
+    validate_statement(statement)
     if statement.scheme != QUOTE_SCHEME:
-        raise StatementRefused(
-            "QUOTE_REQUIRED", "the node is bound to a TPM, but a key in a file has signed"
+        raise StatementRejected(
+            "QUOTE_REQUIRED",
+            "the node is bound to a TPM, but the statement was signed with a software key",
         )
     if statement.public_key != hashlib.sha256(key).digest():
-        raise StatementRefused("KEY_NOT_BOUND", "the quote is not by the node's attestation key")
+        raise StatementRejected(
+            "KEY_NOT_BOUND", "the quote was not signed with the node's attestation key"
+        )
     try:
         quoted = verified_attest(Public.parse(key), statement.quote.attest, statement.signature)
     except StructureError as error:
-        raise StatementRefused("BAD_SIGNATURE", str(error)) from error
+        raise StatementRejected("BAD_SIGNATURE", str(error)) from error
     digest = hashlib.sha256(statement_message(statement, attester)).digest()
     if quoted.type != QUOTE or quoted.extra_data != digest:
-        raise StatementRefused("BAD_SIGNATURE", "it has no quote over this statement and challenge")
+        raise StatementRejected(
+            "BAD_SIGNATURE", "the TPM quote does not cover this statement and challenge"
+        )
     return quoted
 
 
-def _boot_of(
-    statement: AttestationStatement, quoted: Attest, known: MeasuredBoot | None
+def _evaluate_boot(
+    statement: AttestationStatement, quoted: Attest, previous_boot: MeasuredBoot | None
 ) -> MeasuredBoot:
-    # Before the digest is used: that of other PCRs, which anybody can set, may equal a good one.
+    # Check the PCR selection before trusting the digest. Anyone can set other PCRs so that they produce a known-good
+    # digest.
     if quoted.selection != {"sha256": QUOTED_PCRS}:
-        message = "the quote covers other PCRs than 0 to 9 of the SHA-256 bank"
+        message = "the quote must cover exactly PCRs 0 to 9 of the SHA-256 bank"
         if not any(quoted.selection.values()):
             message = (
-                "the quote covers no PCR; activate the TPM's SHA-256 bank in the firmware's setup"
+                "the quote covers no PCRs; enable the TPM's SHA-256 bank in the firmware setup"
             )
         return MeasuredBoot(log_state=attestation_pb2.BOOT_LOG_STATE_NOT_QUOTED, message=message)
     quote = statement.quote
     digest = boot_digest(quote, quoted.digest)
-    if known is not None and known.digest == digest:
-        return known
+    if previous_boot is not None and previous_boot.digest == digest:
+        return previous_boot
     if quote.boot_log_error:
         error = "".join(filter(str.isprintable, quote.boot_log_error[:MAX_ERROR_CHARACTERS]))
         state = attestation_pb2.BOOT_LOG_STATE_UNREADABLE
         if quote.is_boot_log_missing:
             state = attestation_pb2.BOOT_LOG_STATE_MISSING
-        return MeasuredBoot(log_state=state, message=f'the agent says "{error}"', digest=digest)
+        return MeasuredBoot(log_state=state, message=f'the agent reported "{error}"', digest=digest)
     log, values = statement.boot_log, list(quote.pcr_values)
     if len(log) > MAX_BOOT_LOG_BYTES:
-        raise StatementRefused("OVERSIZED", f"its boot log is above {MAX_BOOT_LOG_BYTES} bytes")
+        raise StatementRejected("OVERSIZED", f"the boot log exceeds {MAX_BOOT_LOG_BYTES} bytes")
     if hashlib.sha256(log).digest() != quote.boot_log_digest:
-        raise StatementRefused("PARTS_CONTRADICT", "its boot log is not the one that it names")
-    has_form = [len(each) for each in values] == [DIGEST_BYTES] * len(QUOTED_PCRS)
-    if not has_form or hashlib.sha256(b"".join(values)).digest() != quoted.digest:
-        raise StatementRefused("PARTS_CONTRADICT", "its PCR values are not the quoted ones")
+        raise StatementRejected(
+            "PARTS_CONTRADICT", "the boot log does not match its digest in the statement"
+        )
+    is_well_formed = [len(value) for value in values] == [DIGEST_BYTES] * len(QUOTED_PCRS)
+    if not is_well_formed or hashlib.sha256(b"".join(values)).digest() != quoted.digest:
+        raise StatementRejected("PARTS_CONTRADICT", "the PCR values do not match the quote")
     boot = replay(log, values)
     boot.digest = digest
     return boot

@@ -1,7 +1,7 @@
-"""Decides when new evidence is recorded, and whether a failure puts the node into quarantine.
+"""Decides when to record attestation evidence, and whether a failure quarantines the node.
 
-A change of the state or of the findings is always recorded. Without changes, a verification is recorded again after
-half of its validity time, so that all controllers know its age. Times are in milliseconds since the epoch.
+A change in state or findings is always recorded. An unchanged verification is recorded again halfway through its
+lifetime, so that other controllers know that it is still current. Times are in milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -9,25 +9,31 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from controller.fleet.attestation.baseline import Baseline, with_installed
+from controller.fleet.attestation.baseline import Baseline, accept_installed_updates
 from controller.fleet.attestation.boot_rules import (
     BOOT_LOG,
     KERNEL,
     SECURE_BOOT,
     ReleasedPrograms,
     appraise_boot,
-    log_contradictions,
+    check_boot_log,
 )
 from controller.fleet.attestation.counters import (
     COUNTERS,
     NO_COUNTERS,
     Counters,
-    open_step_back,
-    step_back_finding,
+    build_regression_finding,
+    find_counter_regression,
 )
-from controller.fleet.attestation.policy import KEY, Expected, Verdict, appraise, expected_in
+from controller.fleet.attestation.policy import (
+    KEY,
+    AttestationVerdict,
+    EffectiveAttestationPolicy,
+    appraise,
+    resolve_attestation_policy,
+)
 from controller.fleet.attestation.statement import Measurements
-from controller.fleet.attestation.states import Evidence, Integrity, moved
+from controller.fleet.attestation.states import AttestationEvidence, Integrity, next_integrity_state
 from controller.fleet.facts import Facts, exists, home_of, some_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import TransitionRequest
@@ -39,62 +45,72 @@ from federation.events.aspects import (
 )
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2
 
-#: Share of the validity time after which a verification is recorded again.
-RENEWED_AFTER: Final = 0.5
+#: Fraction of a verification's lifetime after which it is recorded again.
+RENEWAL_FRACTION: Final = 0.5
 
-#: Most measured parts shown with all findings of a node. This limits the size of the event.
+#: Maximum number of measured parts across all findings for a node. Limits the event size.
 MAX_PARTS_SHOWN: Final = 64
 
-#: Most findings named in a reason.
-MAX_NAMED: Final = 3
+#: Maximum number of findings listed in a reason.
+MAX_LISTED_FINDINGS: Final = 3
 
-#: What must happen before a node leaves the quarantine.
-EXIT_CONDITION: Final = "it is verified again, or somebody overrides that with a reason"
+#: The condition for releasing a node from quarantine.
+EXIT_CONDITION: Final = (
+    "the node passes attestation, or an operator overrides the check with a reason"
+)
 
 _STATES: Final[frozenset[int]] = frozenset(Integrity)
 
 
-def state_in(entry: attestation_pb2.NodeAttestation) -> Integrity:
-    """Returns the recorded state. A state that this version does not know becomes UNKNOWN."""
+def recorded_integrity(entry: attestation_pb2.NodeAttestation) -> Integrity:
+    """Returns the recorded attestation state, or UNKNOWN if the value is not recognised."""
     return Integrity(entry.state) if entry.state in _STATES else Integrity.UNKNOWN
 
 
-def state_at(recorded: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
-    """Returns the present state: the recorded one, unless it has expired since."""
+def integrity_at(recorded: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
+    """Returns the attestation state at `now_ms`, taking expiry into account."""
     if recorded is None:
         return Integrity.NEVER_ATTESTED
-    state = state_in(recorded)
+    state = recorded_integrity(recorded)
     if state is Integrity.VERIFIED and now_ms >= recorded.expire_time.ToMilliseconds():
-        return moved(state, Evidence.AGED)
+        return next_integrity_state(state, AttestationEvidence.AGED)
     return state
 
 
 def verified_ms(recorded: attestation_pb2.NodeAttestation | None, now_ms: int) -> int | None:
     """Returns when a node was last verified, or None if the verification is no longer valid."""
-    if recorded is None or state_at(recorded, now_ms) is not Integrity.VERIFIED:
+    if recorded is None or integrity_at(recorded, now_ms) is not Integrity.VERIFIED:
         return None
     return recorded.last_verified_time.ToMilliseconds()
 
 
-def next_record(
+def build_next_record(
     recorded: attestation_pb2.NodeAttestation | None,
-    verdict: Verdict,
-    expected: Expected,
+    verdict: AttestationVerdict,
+    expected: EffectiveAttestationPolicy,
     now_ms: int,
     verifier: str,
     demand_ms: int | None,
 ) -> attestation_pb2.NodeAttestation | None:
-    """Returns what to record, or None if nothing is new. It is a `renewal` if state and findings are unchanged.
+    """Builds a node's next attestation record, or returns None if there is nothing new to record.
 
-    `demand_ms` is the time of the operator's request that is answered.
+    The record is marked as a `renewal` if the state and findings are unchanged.
+
+    Args:
+        recorded: The current record, if any.
+        verdict: The result of the latest appraisal.
+        expected: The effective attestation policy.
+        now_ms: The current time.
+        verifier: The controller that performed the appraisal.
+        trigger_ms: The time of the operator request that the statement answers, if any.
     """
-    before = state_at(recorded, now_ms)
-    if verdict.evidence is Evidence.AGED and before is not Integrity.EXPIRED:
+    old_state = integrity_at(recorded, now_ms)
+    if verdict.evidence is AttestationEvidence.AGED and old_state is not Integrity.EXPIRED:
         return None
-    after = moved(before, verdict.evidence)
-    old = recorded if recorded is not None else attestation_pb2.NodeAttestation()
+    new_state = next_integrity_state(old_state, verdict.evidence)
+    old_entry = recorded if recorded is not None else attestation_pb2.NodeAttestation()
     entry = attestation_pb2.NodeAttestation()
-    entry.CopyFrom(old)
+    entry.CopyFrom(old_entry)
     entry.verifier = verifier
     if verdict.statement is not None:
         _fill_statement(entry, verdict.statement, now_ms)
@@ -102,54 +118,67 @@ def next_record(
             entry.trigger_time.FromMilliseconds(demand_ms)
     if verdict.evidence in _CONCLUSIVE:
         _fill_findings(entry, verdict)
-    if verdict.evidence is Evidence.HOLDS:
+    if verdict.evidence is AttestationEvidence.HOLDS:
         entry.last_verified_time.FromMilliseconds(now_ms)
         entry.expire_time.FromMilliseconds(now_ms + expected.max_age_ms)
         if not entry.HasField("initial_time"):
             entry.initial_time.FromMilliseconds(now_ms)
-    # An expiry also changes the state, although it was not recorded.
-    has_moved = after is not before or after is not state_in(old) or bool(verdict.updated)
-    has_changed = has_moved or _findings_of(entry) != _findings_of(old)
+    # An expiry is a state change too, even if it was never recorded.
+    has_transitioned = (
+        new_state is not old_state
+        or new_state is not recorded_integrity(old_entry)
+        or bool(verdict.updated)
+    )
+    has_changed = has_transitioned or _comparable_findings(entry) != _comparable_findings(old_entry)
     entry.renewal = not has_changed
     if has_changed:
-        if has_moved:
-            entry.previous_state = int(before if after is not before else state_in(old))  # type: ignore[assignment]
+        if has_transitioned:
+            entry.previous_state = int(
+                old_state if new_state is not old_state else recorded_integrity(old_entry)
+            )  # type: ignore[assignment]
             entry.transition_time.FromMilliseconds(now_ms)
-        entry.state = int(after)  # type: ignore[assignment]
-        entry.reason = _reason_of(verdict)
+        entry.state = int(new_state)  # type: ignore[assignment]
+        entry.reason = _verdict_reason(verdict)
     is_answer = verdict.statement is not None and demand_ms is not None
-    has_new_measurements = entry.measurements_digest != old.measurements_digest
+    has_new_measurements = entry.measurements_digest != old_entry.measurements_digest
     if (
         has_changed
         or is_answer
         or has_new_measurements
-        or _without_clock(entry) != _without_clock(old)
-        or _needs_renewal(old, verdict, expected, now_ms)
+        or _stable_tpm_fields(entry) != _stable_tpm_fields(old_entry)
+        or _needs_renewal(old_entry, verdict, expected, now_ms)
     ):
         return entry
     return None
 
 
-def quarantine(
+def build_quarantine_request(
     entry: attestation_pb2.NodeAttestation,
     lifecycle: lifecycle_pb2.LifecycleState | None,
-    expected: Expected,
+    expected: EffectiveAttestationPolicy,
     *,
     is_fresh: bool,
     principal: str,
 ) -> TransitionRequest | None:
-    """Returns the lifecycle transition to quarantine, if a failure requires it.
+    """Builds the request to quarantine a node that failed attestation.
 
-    Returns None if the domain's policy does not require it, or if the node cannot enter quarantine from its present
-    stage. `is_fresh` means that the failure is new, or that an operator requested the attestation. A known failure does
-    not undo an operator's override.
+    Returns None if the policy does not call for quarantine, or if the node cannot be quarantined from its current
+    stage.
+
+    Args:
+        entry: The new attestation record.
+        lifecycle: The node's current lifecycle state.
+        expected: The effective attestation policy.
+        is_fresh: Whether the failure is new or an operator requested the attestation. A known failure must not undo an
+            operator's override.
+        principal: The principal recorded as having decided on the quarantine.
     """
-    if not is_fresh or state_in(entry) is not Integrity.FAILED:
+    if not is_fresh or recorded_integrity(entry) is not Integrity.FAILED:
         return None
     if expected.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
         return None
-    # Some firmware writes wrong logs. Moving keys into a TPM must not take such a node out of service.
-    if not expected.boot_rules and [each.register for each in entry.findings] == [BOOT_LOG]:
+    # Some firmware writes incorrect boot logs. Moving keys into a TPM must not take such a node out of service.
+    if not expected.boot_rules and [finding.register for finding in entry.findings] == [BOOT_LOG]:
         return None
     if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
         return None
@@ -163,36 +192,40 @@ def quarantine(
 
 
 def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
-    """Describes the findings in a few words, such as "agent.program BASELINE_MISMATCH"."""
-    reason_of = attestation_pb2.FindingReason.Name
+    """Returns a short summary of the findings, such as "agent.program BASELINE_MISMATCH"."""
+    reason_name = attestation_pb2.FindingReason.Name
     parts = [
-        each.message or f"{each.register} {reason_of(each.reason).removeprefix('FINDING_REASON_')}"
-        for each in entry.findings
+        finding.message
+        or f"{finding.register} {reason_name(finding.reason).removeprefix('FINDING_REASON_')}"
+        for finding in entry.findings
     ]
-    return some_of(parts, MAX_NAMED)
+    return some_of(parts, MAX_LISTED_FINDINGS)
 
 
-#: Evidence that replaces the findings.
-_CONCLUSIVE: Final = frozenset({Evidence.HOLDS, Evidence.CONTRADICTS})
+#: The kinds of evidence that replace the recorded findings.
+_CONCLUSIVE: Final = frozenset({AttestationEvidence.HOLDS, AttestationEvidence.CONTRADICTS})
 
 
 def _needs_renewal(
-    old: attestation_pb2.NodeAttestation, verdict: Verdict, expected: Expected, now_ms: int
+    old: attestation_pb2.NodeAttestation,
+    verdict: AttestationVerdict,
+    expected: EffectiveAttestationPolicy,
+    now_ms: int,
 ) -> bool:
-    """Returns whether a verification must be recorded again: it is old, or its validity became shorter."""
-    if verdict.evidence is not Evidence.HOLDS:
+    """Returns whether a verification must be recorded again, because it is old or the policy shortened its lifetime."""
+    if verdict.evidence is not AttestationEvidence.HOLDS:
         return False
     age_ms = now_ms - old.last_verified_time.ToMilliseconds()
-    ends_later = old.expire_time.ToMilliseconds() > now_ms + expected.max_age_ms
-    return ends_later or age_ms >= expected.max_age_ms * RENEWED_AFTER
+    exceeds_max_age = old.expire_time.ToMilliseconds() > now_ms + expected.max_age_ms
+    return exceeds_max_age or age_ms >= expected.max_age_ms * RENEWAL_FRACTION
 
 
 _REASONS: Final = {
-    Evidence.HOLDS: "AS_EXPECTED",
-    Evidence.CONTRADICTS: "MEASUREMENTS_DIFFER",
-    Evidence.NOT_EVALUATED: "EMPTY_POLICY",
-    Evidence.SILENT: "NO_ANSWER",
-    Evidence.AGED: "TOO_OLD",
+    AttestationEvidence.HOLDS: "AS_EXPECTED",
+    AttestationEvidence.CONTRADICTS: "MEASUREMENTS_DIFFER",
+    AttestationEvidence.NOT_EVALUATED: "EMPTY_POLICY",
+    AttestationEvidence.SILENT: "NO_ANSWER",
+    AttestationEvidence.AGED: "TOO_OLD",
 }
 
 _TPM_REASONS: Final = {
@@ -203,8 +236,8 @@ _TPM_REASONS: Final = {
 }
 
 
-def _reason_of(verdict: Verdict) -> str:
-    names = [each.register for each in verdict.findings]
+def _verdict_reason(verdict: AttestationVerdict) -> str:
+    names = [finding.register for finding in verdict.findings]
     if names == [KEY]:
         return "OTHER_KEY"
     if names and names[0] in _TPM_REASONS:
@@ -212,8 +245,8 @@ def _reason_of(verdict: Verdict) -> str:
     return "UPDATED" if verdict.updated else _REASONS[verdict.evidence]
 
 
-def _without_clock(entry: attestation_pb2.NodeAttestation) -> tuple[object, ...]:
-    """Returns what must be recorded of a quote when it changes. The clock changes with each."""
+def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, ...]:
+    """Returns the TPM fields whose changes must be recorded. Excludes the clock, which changes with every quote."""
     if not entry.HasField("tpm"):
         return ()
     tpm = entry.tpm
@@ -242,7 +275,7 @@ def _fill_statement(
     )
 
 
-def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> None:
+def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationVerdict) -> None:
     del entry.findings[:]
     remaining = MAX_PARTS_SHOWN
     for finding in verdict.findings:
@@ -257,74 +290,92 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> 
         remaining -= len(message.parts)
 
 
-def _findings_of(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str, str]]:
-    return [(each.register, each.reason, each.measured, each.message) for each in entry.findings]
+def _comparable_findings(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str, str]]:
+    return [
+        (finding.register, finding.reason, finding.measured, finding.message)
+        for finding in entry.findings
+    ]
 
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """Evidence for one node: a statement, or evidence without one, such as a missing answer."""
+    """Evidence submitted for a node: either a verified statement or an observation such as an unanswered challenge."""
 
     node: str
     domain: str
-    statement: Measurements | Evidence
-    #: Time of the operator's request that it answers.
+    statement: Measurements | AttestationEvidence
+    #: Time of the operator request that the statement answers, if any.
     demand_ms: int | None = None
-    #: The counters of the last quote by the same key, if this controller remembers them.
+    #: The counters of the previous quote from the same key, if they are cached.
     last_counters: Counters = NO_COUNTERS
 
     @property
     def subject(self) -> str:
-        """The subject, "nodes/{id}"."""
+        """The node's subject, "nodes/{id}"."""
         return f"nodes/{self.node}"
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
-    """What to record for one node. `is_fresh`: a failure is new, or an operator requested the attestation."""
+class AttestationDecision:
+    """The records to write for a node. `is_fresh` is true if the result is new or an operator requested the
+    attestation.
+    """
 
     attestation: attestation_pb2.NodeAttestation | None
     is_fresh: bool
     new_baseline: Baseline | None
-    expected: Expected
-    #: The registers that an update has changed, if this is accepted now.
+    expected: EffectiveAttestationPolicy
+    #: The registers changed by an update that this decision accepts into the baseline.
     updated: tuple[str, ...]
 
     @property
     def has_failed(self) -> bool:
-        """Whether the node is not as expected."""
-        return self.attestation is not None and state_in(self.attestation) is Integrity.FAILED
+        """Whether the new attestation record has the state FAILED."""
+        return (
+            self.attestation is not None
+            and recorded_integrity(self.attestation) is Integrity.FAILED
+        )
 
 
-def decide(
+def decide_attestation(
     facts: Facts, submission: Submission, now_ms: int, verifier: str, released: ReleasedPrograms
-) -> Decision | None:
-    """Returns what to record, or None if nothing is new or the node no longer belongs to this domain."""
+) -> AttestationDecision | None:
+    """Appraises a submission and returns the records to write.
+
+    Returns None if there is nothing new to record, or if the node has left the submission's domain.
+
+    Args:
+        facts: The replicated state.
+        submission: The evidence to appraise.
+        now_ms: The current time.
+        verifier: The controller that performs the appraisal.
+        released: The EFI programs that artifacts declare, for the boot rules.
+    """
     subject, domain = submission.subject, submission.domain
     home = home_of(facts, subject)
     if home is None or home.domain != domain or not exists(facts, domain, subject):
         return None
-    expected = expected_in(facts, domain)
-    if submission.statement is Evidence.SILENT and not expected.has_expectations:
+    expected = resolve_attestation_policy(facts, domain)
+    if submission.statement is AttestationEvidence.SILENT and not expected.has_expectations:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
     verdict = (
-        Verdict(submission.statement)
-        if isinstance(submission.statement, Evidence)
+        AttestationVerdict(submission.statement)
+        if isinstance(submission.statement, AttestationEvidence)
         else _appraise(
             facts, submission, submission.statement, recorded, expected, released, now_ms
         )
     )
     if verdict is None:
         return None
-    demand_ms = submission.demand_ms
-    if recorded is not None and demand_ms is not None:
-        demand_ms = demand_ms if demand_ms > recorded.trigger_time.ToMilliseconds() else None
-    entry = next_record(recorded, verdict, expected, now_ms, verifier, demand_ms)
+    trigger_ms = submission.demand_ms
+    if recorded is not None and trigger_ms is not None:
+        trigger_ms = trigger_ms if trigger_ms > recorded.trigger_time.ToMilliseconds() else None
+    entry = build_next_record(recorded, verdict, expected, now_ms, verifier, trigger_ms)
     if entry is None and verdict.new_baseline is None:
         return None
-    is_fresh = entry is not None and (not entry.renewal or demand_ms is not None)
-    return Decision(entry, is_fresh, verdict.new_baseline, expected, verdict.updated)
+    is_fresh = entry is not None and (not entry.renewal or trigger_ms is not None)
+    return AttestationDecision(entry, is_fresh, verdict.new_baseline, expected, verdict.updated)
 
 
 def _appraise(
@@ -332,66 +383,81 @@ def _appraise(
     submission: Submission,
     measurements: Measurements,
     recorded: attestation_pb2.NodeAttestation | None,
-    expected: Expected,
+    expected: EffectiveAttestationPolicy,
     released: ReleasedPrograms,
     now_ms: int,
-) -> Verdict | None:
+) -> AttestationVerdict | None:
     """Appraises a statement against the boot rules and the baseline, including the node's installed updates.
 
-    None: the result depends on an artifact that waits for its verdict.
+    Returns None if the result depends on an artifact whose verification is still pending.
     """
     domain, subject, quoted = submission.domain, submission.subject, measurements.tpm
-    before = baseline_of(facts, domain, subject)
-    current = installed_baseline(facts, domain, subject, now_ms)
+    stored_baseline = read_baseline(facts, domain, subject)
+    updated_baseline = installed_baseline(facts, domain, subject, now_ms)
     boot = appraise_boot(quoted.boot if quoted else None, expected.boot_rules, domain, released)
     findings = boot.findings
     if quoted is not None:
         if recorded is None or recorded.public_key != measurements.public_key:
             recorded = attestation_pb2.NodeAttestation()
-        step = open_step_back(
-            quoted.counters, submission.last_counters, recorded.tpm, before.step_back_ms, now_ms
+        regression = find_counter_regression(
+            quoted.counters,
+            submission.last_counters,
+            recorded.tpm,
+            stored_baseline.step_back_ms,
+            now_ms,
         )
         tpm = attestation_pb2.TpmAttestation(
-            kernel_artifact=boot.kernel_artifact, counter_regression=step
+            kernel_artifact=boot.kernel_artifact, counter_regression=regression
         )
         tpm.MergeFrom(quoted)
         measurements = replace(measurements, tpm=tpm)
-        # Without a policy, nothing could end the failure.
+        # Skip these checks if there is no policy, because the node could then never leave the FAILED state.
         if expected.has_expectations:
-            findings = findings or log_contradictions(quoted.boot, before.boot_digest)
-            if step is not None:
-                findings = (step_back_finding(step), *findings)
-    verdict = appraise(measurements, expected, current, findings)
-    if verdict.evidence is Evidence.HOLDS and boot.is_open:
+            findings = findings or check_boot_log(quoted.boot, stored_baseline.boot_digest)
+            if regression is not None:
+                findings = (build_regression_finding(regression), *findings)
+    verdict = appraise(measurements, expected, updated_baseline, findings)
+    if verdict.evidence is AttestationEvidence.HOLDS and boot.is_open:
         return None
-    if verdict.evidence is not Evidence.HOLDS or current == before:
+    if verdict.evidence is not AttestationEvidence.HOLDS or updated_baseline == stored_baseline:
         return verdict
-    updated = (n for n, v in current.registers.items() if v != before.registers.get(n))
+    updated = (
+        n for n, v in updated_baseline.registers.items() if v != stored_baseline.registers.get(n)
+    )
     return replace(
-        verdict, new_baseline=verdict.new_baseline or current, updated=tuple(sorted(updated))
+        verdict,
+        new_baseline=verdict.new_baseline or updated_baseline,
+        updated=tuple(sorted(updated)),
     )
 
 
 def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> Baseline:
-    """Returns the accepted measurements and key of a node, after the updates that it reports as installed."""
-    before = baseline_of(facts, domain, subject)
-    if not before.open_updates:
-        return before
+    """Returns a node's baseline after accepting the updates that the node reports as installed.
+
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        subject: The node's subject, "nodes/{id}".
+        now_ms: The acceptance time to record for newly installed updates.
+    """
+    baseline = read_baseline(facts, domain, subject)
+    if not baseline.open_updates:
+        return baseline
     reported = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
-    return with_installed(before, reported, now_ms)
+    return accept_installed_updates(baseline, reported, now_ms)
 
 
-def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
-    """Returns the accepted measurements and key of a node."""
+def read_baseline(facts: Facts, domain: str, subject: str) -> Baseline:
+    """Returns a node's stored baseline, or an empty baseline if there is none."""
     attestation_baseline: attestation_pb2.AttestationBaseline | None = ATTESTATION_BASELINE.read(
         facts, domain, subject
     )
     if attestation_baseline is None:
         return Baseline()
     return Baseline(
-        {each.register: each.value for each in attestation_baseline.registers},
+        {measurement.register: measurement.value for measurement in attestation_baseline.registers},
         attestation_baseline.public_key,
-        {each.name: each.digest for each in attestation_baseline.files},
+        {file.name: file.digest for file in attestation_baseline.files},
         tuple(attestation_baseline.updates),
         tuple(attestation_baseline.previous),
         attestation_baseline.counter_regression_time.ToMilliseconds(),
@@ -400,14 +466,14 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
     )
 
 
-def open_demand_ms(facts: Facts, domain: str, subject: str) -> int | None:
-    """Returns when an operator requested an attestation that has not arrived yet, or None."""
-    demand: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
+def pending_trigger_ms(facts: Facts, domain: str, subject: str) -> int | None:
+    """Returns the time of an operator's attestation request that is still unanswered, or None."""
+    trigger: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
         facts, domain, subject
     )
-    if demand is None:
+    if trigger is None:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
-    requested_ms = demand.time.ToMilliseconds()
+    requested_ms = trigger.time.ToMilliseconds()
     answered_ms = recorded.trigger_time.ToMilliseconds() if recorded is not None else 0
     return requested_ms if requested_ms > answered_ms else None

@@ -1,7 +1,6 @@
-"""Checks the form and the signature of an attestation statement.
+"""Validates the structure and signature of an attestation statement.
 
-A register starts as zeros and is extended by each measured part, like a PCR of a TPM. So its value cannot be chosen
-freely.
+Like a TPM PCR, a register starts at zero and is extended with each measured part, so its value cannot be chosen freely.
 """
 
 from __future__ import annotations
@@ -24,27 +23,29 @@ from souverix.trust.agent_proofs import (
 )
 from souverix.v1.attestation_pb2 import TpmAttestation
 
-#: Most registers of a statement. A TPM has 24.
+#: Maximum number of registers in a statement. For comparison, a TPM has 24 PCRs.
 MAX_REGISTERS: Final = 32
 
-#: Most measured parts in all registers together: several times the number of an agent's files.
+#: Maximum number of measured parts across all registers. Several times the number of files in an agent installation.
 MAX_EVENTS: Final = 1024
 
-#: Longest name of a part, which is a path.
+#: Maximum length of a part's name, which is a file path.
 MAX_EVENT_NAME_BYTES: Final = 256
 
-#: Largest statement without its boot log: the most parts, with names of usual length.
+#: Maximum statement size, excluding the boot log. Fits `MAX_EVENTS` parts with names of typical length.
 MAX_STATEMENT_BYTES: Final = 128 * 1024
 
-#: Most characters of a name that an error message repeats.
-MAX_QUOTED: Final = 80
+#: Maximum length of an untrusted name quoted in an error message.
+MAX_QUOTED_CHARS: Final = 80
 
 #: Valid register names.
 REGISTER_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
-class StatementRefused(Exception):
-    """The statement is refused without an appraisal. `reason` is listed in docs/develop/protocol/signed-messages.md."""
+class StatementRejected(Exception):
+    """A statement was rejected before appraisal. See docs/develop/protocol/signed-messages.md for the `reason`
+    values.
+    """
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -54,56 +55,60 @@ class StatementRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """The content of a verified statement. Values are "sha256:" and hexadecimal digits."""
+    """The content of a verified statement. Register values have the form "sha256:<hex>"."""
 
     registers: dict[str, str]
     scheme: str
     public_key: bytes
     run: str
-    #: The time by the node's clock, in milliseconds since the epoch. None: missing or not valid.
+    #: The node's clock in milliseconds since the epoch, or None if the timestamp is missing or invalid.
     node_ms: int | None
     #: Returns the measured parts of a register, as (name, digest). Needed only for registers with findings.
     parts_of: Callable[[str], list[tuple[str, str]]] = field(compare=False)
-    #: What a TPM has proved. None: the key is in a file.
+    #: The data proven by the TPM quote, or None if the node uses a software key.
     tpm: TpmAttestation | None = None
 
     @property
     def digest(self) -> str:
-        """Digest of the registers and the key, as "sha256:" and hexadecimal digits."""
+        """The digest of the registers and the key, as "sha256:<hex>"."""
         return measurements_digest(self.registers, self.public_key)
 
 
-def read_statement(
+def verify_statement(
     statement: nodelink_pb2.AttestationStatement, attester: Attester, verifier: Verifier
 ) -> Measurements:
-    """Checks the statement of a node that is bound to no TPM, and returns its content. Raises `StatementRefused`.
+    """Verifies a statement from a node that is not bound to a TPM, and returns the measurements.
 
-    The caller must check that the nonce belongs to this attester.
+    The caller must check that the nonce was issued to this attester.
+
+    Raises:
+        StatementRejected: If the statement is malformed or its signature is invalid.
     """
-    check_form(statement)
+    validate_statement(statement)
     if statement.scheme == QUOTE_SCHEME:
-        _refuse("KEY_NOT_BOUND", "it is a quote, but the node is bound to no TPM")
+        _reject("KEY_NOT_BOUND", "the statement is a TPM quote, but the node is not bound to a TPM")
     message = statement_message(statement, attester)
     if not verifier.verify(statement.public_key, message, statement.signature):
-        raise StatementRefused(
-            "BAD_SIGNATURE", "the statement is not signed with the key it names over this challenge"
+        raise StatementRejected(
+            "BAD_SIGNATURE",
+            "the statement's signature is not valid for its public key and this challenge",
         )
-    return measurements_in(statement, attester)
+    return extract_measurements(statement, attester)
 
 
-def measurements_in(
+def extract_measurements(
     statement: nodelink_pb2.AttestationStatement,
     attester: Attester,
     tpm: TpmAttestation | None = None,
 ) -> Measurements:
-    """Returns the content of a statement whose form and signature were checked."""
+    """Extracts the measurements from a statement that has already been verified."""
     return Measurements(
-        {each.name: digest_text(each.value) for each in statement.registers},
+        {register.name: format_digest(register.value) for register in statement.registers},
         statement.scheme,
         statement.public_key,
         attester.run,
         _node_ms(statement),
-        lambda name: _parts_of(statement, name),
+        lambda name: _measured_parts(statement, name),
         tpm,
     )
 
@@ -111,51 +116,69 @@ def measurements_in(
 def measurements_digest(registers: dict[str, str], public_key: bytes) -> str:
     """Returns the digest of a set of registers and a key."""
     preimage = "".join(f"{name}={value}\n" for name, value in sorted(registers.items()))
-    return digest_text(hashlib.sha256(preimage.encode() + public_key).digest())
+    return format_digest(hashlib.sha256(preimage.encode() + public_key).digest())
 
 
-def digest_text(digest: bytes) -> str:
-    """Returns a digest as text, as it is stored in facts."""
+def format_digest(digest: bytes) -> str:
+    """Formats a digest as "sha256:<hex>", the form stored in records."""
     return f"sha256:{digest.hex()}"
 
 
-def check_form(statement: nodelink_pb2.AttestationStatement) -> None:
-    """Checks the limits and the registers of a statement. Raises `StatementRefused`."""
+def validate_statement(statement: nodelink_pb2.AttestationStatement) -> None:
+    """Validates a statement's size and registers. Raises `StatementRejected` if they are invalid."""
     size, registers = statement.ByteSize() - len(statement.boot_log), statement.registers
     if size > MAX_STATEMENT_BYTES:
-        _refuse("OVERSIZED", f"the statement is {size} bytes; at most {MAX_STATEMENT_BYTES} are")
+        _reject(
+            "OVERSIZED", f"the statement is too large ({size} bytes, limit {MAX_STATEMENT_BYTES})"
+        )
     if len(registers) > MAX_REGISTERS:
-        _refuse("OVERSIZED", f"it has {len(registers)} registers; at most {MAX_REGISTERS}")
+        _reject(
+            "OVERSIZED",
+            f"the statement has too many registers ({len(registers)}, limit {MAX_REGISTERS})",
+        )
     events = sum(len(register.events) for register in registers)
     if events > MAX_EVENTS:
-        _refuse("OVERSIZED", f"its registers have {events} parts; at most {MAX_EVENTS} are allowed")
+        _reject(
+            "OVERSIZED", f"the statement has too many measured parts ({events}, limit {MAX_EVENTS})"
+        )
     if statement.scheme not in (SOFTWARE_SCHEME, QUOTE_SCHEME):
-        scheme = statement.scheme[:MAX_QUOTED]
-        _refuse("SCHEME_UNKNOWN", f"scheme {scheme!r} is not one this version knows")
+        scheme = statement.scheme[:MAX_QUOTED_CHARS]
+        _reject("SCHEME_UNKNOWN", f"unsupported attestation scheme {scheme!r}")
     if len(statement.public_key) != DIGEST_BYTES:
-        _refuse("MALFORMED", f"the key of a statement has {DIGEST_BYTES} bytes")
+        _reject("MALFORMED", f"the statement's public key must be {DIGEST_BYTES} bytes long")
     names = [register.name for register in registers]
     if names != sorted(set(names)):
-        _refuse("MALFORMED", "registers are named once each, in the order of their names")
+        _reject("MALFORMED", "register names must be unique and sorted")
     for register in statement.registers:
         _check_register(register)
 
 
 def _check_register(register: nodelink_pb2.MeasurementRegister) -> None:
     if not REGISTER_PATTERN.fullmatch(register.name):
-        _refuse("MALFORMED", f"{register.name[:MAX_QUOTED]!r} is no name of a register")
+        _reject("MALFORMED", f"invalid register name {register.name[:MAX_QUOTED_CHARS]!r}")
     for event in register.events:
         if not event.name or len(event.name.encode()) > MAX_EVENT_NAME_BYTES:
-            _refuse("MALFORMED", f"a part of {register.name} has no name, or a longer one than any")
+            _reject(
+                "MALFORMED",
+                f"register {register.name} has a measured part whose name is empty or too long",
+            )
         if len(event.digest) != DIGEST_BYTES:
-            _refuse("MALFORMED", f"a part of {register.name} has no digest of {DIGEST_BYTES} bytes")
+            _reject(
+                "MALFORMED",
+                f"register {register.name} has a measured part whose digest is not {DIGEST_BYTES} bytes long",
+            )
     if register.value != extended(event.digest for event in register.events):
-        _refuse("PARTS_CONTRADICT", f"the parts of {register.name} do not lead to its value")
+        _reject(
+            "PARTS_CONTRADICT",
+            f"the value of register {register.name} does not match its measured parts",
+        )
 
 
-def _parts_of(statement: nodelink_pb2.AttestationStatement, name: str) -> list[tuple[str, str]]:
+def _measured_parts(
+    statement: nodelink_pb2.AttestationStatement, name: str
+) -> list[tuple[str, str]]:
     return [
-        (event.name, digest_text(event.digest))
+        (event.name, format_digest(event.digest))
         for register in statement.registers
         if register.name == name
         for event in register.events
@@ -169,5 +192,5 @@ def _node_ms(statement: nodelink_pb2.AttestationStatement) -> int | None:
         return None
 
 
-def _refuse(reason: str, message: str) -> None:
-    raise StatementRefused(reason, message)
+def _reject(reason: str, message: str) -> None:
+    raise StatementRejected(reason, message)

@@ -1,6 +1,7 @@
-"""The attestation states of a node, and the table of transitions between them.
+"""The attestation state machine of a node.
 
-No state means that a node is intact. VERIFIED means that its last statement did not contradict the policy.
+VERIFIED only means that the node's last statement satisfied the policy. It does not prove that the node is
+uncompromised.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from souverix.state_machine import Transition, Transitions
 
 
 class Integrity(enum.IntEnum):
-    """The states. Numbers are those of the protocol (`IntegrityState`)."""
+    """A node's attestation state. Values match `IntegrityState` in the API."""
 
     NEVER_ATTESTED = 0
     VERIFIED = 1
@@ -21,37 +22,44 @@ class Integrity(enum.IntEnum):
     UNKNOWN = 4
 
 
-class Evidence(enum.Enum):
-    """What can change the state."""
+class AttestationEvidence(enum.Enum):
+    """The observations that can change a node's attestation state."""
 
-    HOLDS = "a statement came, and all that is expected holds"
-    CONTRADICTS = "a statement came that contradicts what is expected"
-    NOT_EVALUATED = "a statement came, and nothing is expected"
+    HOLDS = "a statement satisfies the policy"
+    CONTRADICTS = "a statement violates the policy"
+    NOT_EVALUATED = "a statement was received, but the policy is empty"
     SILENT = "a challenge was not answered"
-    AGED = "the last verification does not count any more"
+    AGED = "the last verification has expired"
 
 
-_I, _E = Integrity, Evidence
+_I, _E = Integrity, AttestationEvidence
 
-#: All transitions. Evidence without an entry does not change the state.
-TRANSITIONS: Final[Transitions[Integrity, Evidence]] = {
-    **{(state, _E.HOLDS): Transition(_I.VERIFIED, "the newest statement counts") for state in _I},
+#: The transition table. Unlisted combinations leave the state unchanged.
+TRANSITIONS: Final[Transitions[Integrity, AttestationEvidence]] = {
     **{
-        (state, _E.CONTRADICTS): Transition(_I.FAILED, "the newest statement counts")
+        (state, _E.HOLDS): Transition(_I.VERIFIED, "the latest statement takes precedence")
+        for state in _I
+    },
+    **{
+        (state, _E.CONTRADICTS): Transition(_I.FAILED, "the latest statement takes precedence")
         for state in _I
     },
     **{
         (state, _E.NOT_EVALUATED): Transition(
-            _I.UNKNOWN, "what it measured is kept, and cannot be compared with anything"
+            _I.UNKNOWN, "the measurements are recorded, but there is no policy to compare them with"
         )
         for state in (_I.NEVER_ATTESTED, _I.VERIFIED, _I.EXPIRED, _I.UNKNOWN)
     },
-    (_I.NEVER_ATTESTED, _E.SILENT): Transition(_I.UNKNOWN, "its agent does not attest"),
-    (_I.VERIFIED, _E.AGED): Transition(_I.EXPIRED, "what was true then may have changed since"),
+    (_I.NEVER_ATTESTED, _E.SILENT): Transition(
+        _I.UNKNOWN, "the node's agent does not respond to attestation challenges"
+    ),
+    (_I.VERIFIED, _E.AGED): Transition(
+        _I.EXPIRED, "the node may have changed since it was last verified"
+    ),
 }
 
 
-def moved(state: Integrity, evidence: Evidence) -> Integrity:
+def next_integrity_state(state: Integrity, evidence: AttestationEvidence) -> Integrity:
     """Returns the state after new evidence. A node cannot leave FAILED by not answering."""
     transition = TRANSITIONS.get((state, evidence))
     return transition.to if transition is not None else state

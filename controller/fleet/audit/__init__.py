@@ -1,1 +1,1 @@
-"""What an audit entry says: its verb, the name of its resource, and the values that changed."""
+"""Builds the content of audit entries: the verb, the resource name and the changed values."""

@@ -1,4 +1,4 @@
-"""Tells how two values of a fact differ, field by field, as short texts without secrets."""
+"""Computes a field-level diff of two records for the audit log, with long values truncated and secrets redacted."""
 
 from __future__ import annotations
 
@@ -18,23 +18,24 @@ from google.protobuf.json_format import MessageToDict
 from souverix.formatting import enum_name
 from souverix.trust.secret_values import PREFIX
 
-#: The path of a field, its text before, and its text after. An empty text: no value, or the default.
+#: (field path, old value, new value). An empty string means that the field is unset or has its default value.
 Change = tuple[str, str, str]
 _Compare = Callable[[str, Any, Any], Iterator[Change]]
 
 HIDDEN: Final = "(hidden)"
 
-#: Most characters of a value or a path. Digests and addresses fit.
+#: Maximum length of a value or path. Long enough for digests and addresses.
 MAX_VALUE_CHARS: Final = 200
 
-#: Characters that a cut value keeps before the first difference.
+#: Number of characters shown before the first difference in a truncated value.
 _LEAD_CHARS: Final = 40
 
 _SECRET: Final = re.compile(rf"{PREFIX}[\w./:=-]*")
 _SECRET_FIELDS: Final = frozenset({"secret_hash", "ciphertext"})
 
-#: The fields that are compared, of messages whose other fields are bookkeeping, or repeat who, when and why.
-_ONLY: Final = {
+#: For these message types, only the listed fields are compared. The other fields are bookkeeping, or duplicate the
+#: audit entry's principal, time and reason.
+_AUDITED_FIELDS: Final = {
     "Existence": "exists",
     "Placement": "domain",
     "LifecycleState": "phase state exit_condition expire_time completed_steps requires_attestation wipe_not_confirmed",
@@ -52,39 +53,48 @@ _ONLY: Final = {
 
 
 def changes_between(path: str, old: Any, new: Any) -> Iterator[Change]:
-    """Yields the differences of two messages of one type. None is no message. All paths begin with `path`."""
-    before = dict(old.ListFields()) if old is not None else {}
-    after = dict(new.ListFields()) if new is not None else {}
-    for field in before | after:
-        was, now = before.get(field), after.get(field)
-        if (was is None or now is None or was != now) and (compare := _comparison(field)):
-            yield from compare(f"{path}.{field.name}", was, now)
+    """Yields the differences between two messages of the same type, prefixing each field path with `path`.
+
+    Either message may be None.
+    """
+    old_fields = dict(old.ListFields()) if old is not None else {}
+    new_fields = dict(new.ListFields()) if new is not None else {}
+    for field in old_fields | new_fields:
+        old_value, new_value = old_fields.get(field), new_fields.get(field)
+        if (old_value is None or new_value is None or old_value != new_value) and (
+            compare := _get_comparator(field)
+        ):
+            yield from compare(f"{path}.{field.name}", old_value, new_value)
 
 
-def cut(text: str, limit: int = MAX_VALUE_CHARS, start: int = 0) -> str:
-    """Returns at most `limit` characters of a text from `start` on, and says how many are missing at each end."""
+def truncate_value(text: str, limit: int = MAX_VALUE_CHARS, start: int = 0) -> str:
+    """Truncates `text` to `limit` characters starting at `start`, and marks how many were omitted at each end."""
     if len(text) <= limit:
         return text
     rest = len(text) - start - limit
-    head = f"({start} characters cut)..." if start else ""
-    return head + text[start : start + limit] + (f"...({rest} characters cut)" if rest > 0 else "")
+    head = f"({start} characters omitted)..." if start else ""
+    return (
+        head + text[start : start + limit] + (f"...({rest} characters omitted)" if rest > 0 else "")
+    )
 
 
 @cache
-def _comparison(field: Any) -> _Compare | None:
-    """Returns how the values of a field are compared, or None if they are not."""
-    if field.name not in _ONLY.get(field.containing_type.name, field.name).split():
+def _get_comparator(field: Any) -> _Compare | None:
+    """Returns the function that compares values of `field`, or None if the field is not audited."""
+    if field.name not in _AUDITED_FIELDS.get(field.containing_type.name, field.name).split():
         return None
     kind = field.message_type
     if kind is None:
-        return partial(_items if field.is_repeated else _texts, _text_of(field))
+        return partial(
+            _diff_scalar_lists if field.is_repeated else _diff_scalars, _get_formatter(field)
+        )
     if kind.GetOptions().map_entry:
-        return partial(_maps, _comparison(kind.fields_by_name["value"]))
-    compare = _WELL_KNOWN.get(kind.full_name, _messages)
-    return partial(_lists, compare) if field.is_repeated else compare
+        return partial(_diff_maps, _get_comparator(kind.fields_by_name["value"]))
+    compare = _WELL_KNOWN.get(kind.full_name, _diff_messages)
+    return partial(_diff_message_lists, compare) if field.is_repeated else compare
 
 
-def _text_of(field: Any) -> Callable[[Any], str]:
+def _get_formatter(field: Any) -> Callable[[Any], str]:
     if field.name in _SECRET_FIELDS:
         return lambda value: HIDDEN
     if field.enum_type is not None:
@@ -96,91 +106,106 @@ def _text_of(field: Any) -> Callable[[Any], str]:
     return json.dumps if field.type == FieldDescriptor.TYPE_BOOL else str
 
 
-def _texts(text: Callable[[Any], str], path: str, old: Any, new: Any) -> Iterator[Change]:
-    was = "" if old is None else text(old) or '""'
-    now = "" if new is None else text(new) or '""'
-    if PREFIX in was or PREFIX in now:
-        was, now = _SECRET.sub(HIDDEN, was), _SECRET.sub(HIDDEN, now)
-    if len(path) + len(was) + len(now) > MAX_VALUE_CHARS:
-        same = sum(takewhile(bool, map(eq, was, now)))
-        start = max(0, same - _LEAD_CHARS)
-        path, was, now = cut(path), cut(was, start=start), cut(now, start=start)
-    yield path, was, now
+def _diff_scalars(
+    format_value: Callable[[Any], str], path: str, old: Any, new: Any
+) -> Iterator[Change]:
+    old_text = "" if old is None else format_value(old) or '""'
+    new_text = "" if new is None else format_value(new) or '""'
+    if PREFIX in old_text or PREFIX in new_text:
+        old_text, new_text = _SECRET.sub(HIDDEN, old_text), _SECRET.sub(HIDDEN, new_text)
+    if len(path) + len(old_text) + len(new_text) > MAX_VALUE_CHARS:
+        common_prefix_length = sum(takewhile(bool, map(eq, old_text, new_text)))
+        start = max(0, common_prefix_length - _LEAD_CHARS)
+        path, old_text, new_text = (
+            truncate_value(path),
+            truncate_value(old_text, start=start),
+            truncate_value(new_text, start=start),
+        )
+    yield path, old_text, new_text
 
 
-def _items(text: Callable[[Any], str], path: str, old: Any, new: Any) -> Iterator[Change]:
-    """Compares lists of scalars. A long one shows the items that came and went, which a cut would hide."""
-    was, now = (each and list(map(text, each)) for each in (old, new))
-    if max(len(", ".join(each or ())) for each in (was, now)) > MAX_VALUE_CHARS:
-        came, went = Counter(now) - Counter(was), Counter(was) - Counter(now)
-        for line in _lines(came.elements()):
-            yield from _texts(str, path, None, line)
-        for line in _lines(went.elements()):
-            yield from _texts(str, path, line, None)
-        if came or went:
+def _diff_scalar_lists(
+    format_value: Callable[[Any], str], path: str, old: Any, new: Any
+) -> Iterator[Change]:
+    """Compares two lists of scalars. For long lists, yields the added and removed items, which truncation
+    could hide.
+    """
+    old_items, new_items = (values and list(map(format_value, values)) for values in (old, new))
+    if max(len(", ".join(values or ())) for values in (old_items, new_items)) > MAX_VALUE_CHARS:
+        added, removed = (
+            Counter(new_items) - Counter(old_items),
+            Counter(old_items) - Counter(new_items),
+        )
+        for line in _wrap_items(added.elements()):
+            yield from _diff_scalars(str, path, None, line)
+        for line in _wrap_items(removed.elements()):
+            yield from _diff_scalars(str, path, line, None)
+        if added or removed:
             return
-    yield from _texts(", ".join, path, was, now)
+    yield from _diff_scalars(", ".join, path, old_items, new_items)
 
 
-def _lines(items: Iterable[str]) -> list[str]:
+def _wrap_items(items: Iterable[str]) -> list[str]:
     lines: list[str] = []
     for item in items:
-        if lines and len(longer := f"{lines[-1]}, {item}") <= MAX_VALUE_CHARS:
-            lines[-1] = longer
+        if lines and len(joined_line := f"{lines[-1]}, {item}") <= MAX_VALUE_CHARS:
+            lines[-1] = joined_line
         else:
             lines.append(item)
     return lines
 
 
-def _messages(path: str, old: Any, new: Any) -> Iterator[Change]:
-    if any(each is not None and each.ByteSize() for each in (old, new)):
+def _diff_messages(path: str, old: Any, new: Any) -> Iterator[Change]:
+    if any(message is not None and message.ByteSize() for message in (old, new)):
         return changes_between(path, old, new)
-    # An empty message says something by being there, such as the action of a command.
-    return _texts(lambda each: "{}", path, old, new)
+    # The presence of an empty message can be meaningful. For example, it selects a command's action.
+    return _diff_scalars(lambda _: "{}", path, old, new)
 
 
-def _maps(compare: Any, path: str, old: Any, new: Any) -> Iterator[Change]:
+def _diff_maps(compare: Any, path: str, old: Any, new: Any) -> Iterator[Change]:
     old, new = old or {}, new or {}
     for key in sorted({*old, *new}):
-        was, now = old.get(key), new.get(key)
-        if was is None or now is None or was != now:
-            yield from compare(f"{path}.{json.dumps(key) if '.' in str(key) else key}", was, now)
+        old_value, new_value = old.get(key), new.get(key)
+        if old_value is None or new_value is None or old_value != new_value:
+            yield from compare(
+                f"{path}.{json.dumps(key) if '.' in str(key) else key}", old_value, new_value
+            )
 
 
-def _lists(compare: _Compare, path: str, old: Any, new: Any) -> Iterator[Change]:
+def _diff_message_lists(compare: _Compare, path: str, old: Any, new: Any) -> Iterator[Change]:
     old, new = list(old or ()), list(new or ())
-    while old and new and old[-1] == new[-1]:  # These have only moved up or down.
+    while old and new and old[-1] == new[-1]:  # A common suffix has only shifted position.
         del old[-1], new[-1]
-    for index, (was, now) in enumerate(zip_longest(old, new)):
-        if was is None or now is None or was != now:
-            yield from compare(f"{path}[{index}]", was, now)
+    for index, (old_item, new_item) in enumerate(zip_longest(old, new)):
+        if old_item is None or new_item is None or old_item != new_item:
+            yield from compare(f"{path}[{index}]", old_item, new_item)
 
 
-def _documents(path: str, old: Any, new: Any) -> Iterator[Change]:
+def _diff_structs(path: str, old: Any, new: Any) -> Iterator[Change]:
     if not (old or new):
-        return _texts(_json, path, old, new)
-    return _maps(_values, path, old and old.fields, new and new.fields)
+        return _diff_scalars(_format_json, path, old, new)
+    return _diff_maps(_diff_json_values, path, old and old.fields, new and new.fields)
 
 
-def _values(path: str, old: Any, new: Any) -> Iterator[Change]:
+def _diff_json_values(path: str, old: Any, new: Any) -> Iterator[Change]:
     if (old is None or old.HasField("struct_value")) and (
         new is None or new.HasField("struct_value")
     ):
-        return _documents(path, old and old.struct_value, new and new.struct_value)
-    return _texts(_json, path, old, new)
+        return _diff_structs(path, old and old.struct_value, new and new.struct_value)
+    return _diff_scalars(_format_json, path, old, new)
 
 
 _encode = json.JSONEncoder(ensure_ascii=False, sort_keys=True).encode
 
 
-def _json(value: Any) -> str:
+def _format_json(value: Any) -> str:
     return _encode(MessageToDict(value)).removesuffix(".0")
 
 
-_times = partial(_texts, lambda each: each.ToJsonString())
+_diff_times = partial(_diff_scalars, lambda value: value.ToJsonString())
 _WELL_KNOWN: Final[dict[str, _Compare]] = {
-    "google.protobuf.Struct": _documents,
-    "google.protobuf.Value": _values,
-    "google.protobuf.Timestamp": _times,
-    "google.protobuf.Duration": _times,
+    "google.protobuf.Struct": _diff_structs,
+    "google.protobuf.Value": _diff_json_values,
+    "google.protobuf.Timestamp": _diff_times,
+    "google.protobuf.Duration": _diff_times,
 }

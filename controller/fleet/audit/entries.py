@@ -1,4 +1,6 @@
-"""Drafts audit entries. Their changes are derived from the drafted facts, so no writer has to describe them."""
+"""Adds audit entries to proposals. The changes are derived from the proposed writes, so callers need not
+describe them.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +8,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from controller.fleet.audit.changes import Change, changes_between, cut
-from controller.fleet.audit.names import canonical, name_of
+from controller.fleet.audit.changes import Change, changes_between, truncate_value
+from controller.fleet.audit.names import audit_resource_name, canonical_name
 from federation.events import aspects
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.codec import Write
@@ -17,28 +19,29 @@ from federation.writes.proposal import Mark, Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import audit_pb2
 
-#: Characters of the changes of one resource, and of one entry. Entries are kept for ever. The first is about 70
-#: fields; the second is one field of each node of the largest batch.
+#: Size budgets for the changes to one resource (about 70 fields) and for a whole entry (one field per node in the
+#: largest batch). Size matters because audit entries are retained forever.
 MAX_RESOURCE_CHARS: Final = 4096
 MAX_ENTRY_CHARS: Final = 32 * 1024
 
-#: Characters that each field of a value gets beyond that, so that padding in one field hides no other.
+#: Extra allowance per field once the budget is spent, so that padding one field cannot hide a change to another.
 MIN_FIELD_CHARS: Final = 200
 
-#: Who gets or loses a role is never cut. This holds all members of a binding, before and after.
-_MIN_CHARS_OF: Final = {"role_binding.members": 80 * 1024}
+#: Role membership changes must never be truncated. This allowance fits all old and new members of a binding.
+_MIN_CHARS_BY_FIELD: Final = {"role_binding.members": 80 * 1024}
 
-#: Most bytes of a commit for the entries of one action in several domains: some 150 domains. Two such actions fit
-#: beside the largest command.
+#: Maximum total size of the per-domain entries for one action, enough for about 150 domains. Two such actions and the
+#: largest command fit in one commit.
 MAX_ENTRIES_BYTES: Final = 160 * 1024
 
-CUT: Final = "(cut)"
+TRUNCATED: Final = "(cut)"
 
-#: The aspect and its field, at the beginning of a path. Each field of a component counts separately.
+#: Matches the aspect and top-level field at the start of a path. Each field of a component is budgeted separately.
 _FIELD: Final = re.compile(r'\w*(?:\.components\.(?:"[^"]*"|[^.]+))?\.?\w*')
 
-#: Bookkeeping, and what nodes report. Entries travel up whatever a domain's data policy says, so they hold no reports.
-NOT_SHOWN: Final = frozenset(
+#: Aspects omitted from audit entries: bookkeeping and node reports. Audit entries replicate upstream regardless of a
+#: domain's data policy, so they must not contain reported data.
+UNAUDITED_ASPECTS: Final = frozenset(
     {
         aspects.NODE_ASSIGNMENT,
         aspects.POLICY_HISTORY,
@@ -51,153 +54,192 @@ NOT_SHOWN: Final = frozenset(
         aspects.DROPPED_EVENTS,
     }
     | {
-        each
-        for each in DECLARED
-        if each.lane in (Lane.TELEMETRY, Lane.AUDIT)
-        or each.options.retention == aspect_pb2.RETENTION_REPORTS
+        aspect
+        for aspect in DECLARED
+        if aspect.lane in (Lane.TELEMETRY, Lane.AUDIT)
+        or aspect.options.retention == aspect_pb2.RETENTION_REPORTS
     }
 )
 
-#: The values that are created and deleted with a resource, after the beginning of its subject.
-_VALUES: Final = [
-    (f"{each.options.write.collection}/", each)
-    for each in DECLARED
-    if each.options.write.collection
+#: The aspects that are created and deleted together with a resource, as (subject prefix, aspect) pairs.
+_RESOURCE_ASPECTS: Final = [
+    (f"{aspect.options.write.collection}/", aspect)
+    for aspect in DECLARED
+    if aspect.options.write.collection
 ]
 
-#: What the drafted aspects held before, by domain and subject.
-_Replaced = dict[tuple[str, str], dict[Aspect, Siblings]]
+#: The previous values of the aspects that a proposal writes, by domain and subject.
+_ReplacedValues = dict[tuple[str, str], dict[Aspect, Siblings]]
 
 
 def write_audit(
     proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: str, since: Mark | None = None
 ) -> None:
-    """Drafts an entry, with what the running request of the journal has changed of the entry's resource so far.
+    """Adds an audit entry that lists the changes that the current request has made to the entry's resource so far.
 
-    With `since`, it has only the changes after that mark.
-    For a domain outside this controller's subtree, it goes to the audit stream of the controller's own domain.
+    Args:
+        proposal: The proposal to add the entry to.
+        record: The audit entry. It is copied, not modified.
+        domain: The domain whose audit log receives the entry. A domain outside this controller's subtree is replaced by
+            the controller's own domain.
+        since: If set, only changes after this mark are listed.
     """
-    record = _copy(record)  # The journal may decide again.
-    name = canonical(record.resource)
-    replaced = _replaced(proposal, since or proposal.request_mark or proposal.mark())
-    for at, before in replaced.items():
-        if name_of(*at) == name:
-            add_changes(record, _changes(proposal, *at, before))
+    record = _copy(record)  # The journal may retry the request.
+    name = canonical_name(record.resource)
+    replaced = _collect_replaced_values(proposal, since or proposal.request_mark or proposal.mark())
+    for location, old_values in replaced.items():
+        if audit_resource_name(*location) == name:
+            add_changes(record, _diff_subject(proposal, *location, old_values))
     if not (record.origin or record.via):
-        is_own = record.principal == f"controller:{proposal.identity.controller}"
-        record.origin = audit_pb2.AUDIT_ORIGIN_CONTROLLER if is_own else audit_pb2.AUDIT_ORIGIN_API
-    _write(proposal, record, domain)
+        is_controller_action = record.principal == f"controller:{proposal.identity.controller}"
+        record.origin = (
+            audit_pb2.AUDIT_ORIGIN_CONTROLLER
+            if is_controller_action
+            else audit_pb2.AUDIT_ORIGIN_API
+        )
+    _write_entry(proposal, record, domain)
 
 
 def audit_drafts(
     proposal: Proposal, mark: Mark, record: audit_pb2.AuditRecord, domain: str
 ) -> None:
-    """Drafts the entry of a client's write in `domain`, with all that it has changed since a mark.
+    """Adds the audit entries for a client's write.
 
-    Nodes and commands of other domains get entries there, because those have other readers.
+    Changes to nodes and commands in other domains are audited in those domains, whose audit logs have different
+    readers.
+
+    Args:
+        proposal: The proposal that contains the write.
+        mark: The position in the proposal at which the write started.
+        record: The audit entry, without its changes.
+        domain: The domain that the client wrote to.
     """
-    replaced = _replaced(proposal, mark)
-    parts: dict[str, _Replaced] = {} if replaced else {domain: {}}
-    for at, before in replaced.items():
-        is_apart = at[1].startswith(("nodes/", "commands/"))
-        parts.setdefault(at[0] if is_apart else domain, {})[at] = before
-    _write_parts(proposal, record, parts)
+    replaced = _collect_replaced_values(proposal, mark)
+    by_domain: dict[str, _ReplacedValues] = {} if replaced else {domain: {}}
+    for location, old_values in replaced.items():
+        is_audited_separately = location[1].startswith(("nodes/", "commands/"))
+        by_domain.setdefault(location[0] if is_audited_separately else domain, {})[location] = (
+            old_values
+        )
+    _write_domain_entries(proposal, record, by_domain)
 
 
-def audit_in_each(
+def audit_in_domains(
     proposal: Proposal, record: audit_pb2.AuditRecord, domains: Iterable[str]
 ) -> None:
-    """Drafts an entry without changes in each of some domains."""
-    _write_parts(proposal, record, {each: {} for each in domains})
+    """Adds the same audit entry, with no changes listed, to each of `domains`."""
+    _write_domain_entries(proposal, record, {domain: {} for domain in domains})
 
 
-def _write_parts(
-    proposal: Proposal, record: audit_pb2.AuditRecord, parts: dict[str, _Replaced]
+def _write_domain_entries(
+    proposal: Proposal, record: audit_pb2.AuditRecord, by_domain: dict[str, _ReplacedValues]
 ) -> None:
-    """Drafts an entry in each domain. If these are too large together, drafts one in the controller's domain."""
+    """Adds one audit entry per domain, or a single entry in the controller's domain if the total would be too large."""
     mark, max_size = proposal.mark(), proposal.size + MAX_ENTRIES_BYTES
-    for domain, part in parts.items():
-        entry, room = _copy(record) if len(parts) > 1 else record, MAX_ENTRY_CHARS // len(parts)
-        for at, before in part.items():
-            is_main = at[1] == entry.resource or name_of(*at) == canonical(entry.resource)
-            name = "" if is_main else name_of(*at)
-            if room > 0:
-                changes = _changes(proposal, *at, before)
-                room -= add_changes(entry, changes, name, min(room, MAX_RESOURCE_CHARS))
+    for domain, domain_subjects in by_domain.items():
+        entry, remaining_chars = (
+            _copy(record) if len(by_domain) > 1 else record,
+            MAX_ENTRY_CHARS // len(by_domain),
+        )
+        for location, old_values in domain_subjects.items():
+            is_entry_resource = location[1] == entry.resource or audit_resource_name(
+                *location
+            ) == canonical_name(entry.resource)
+            name = "" if is_entry_resource else audit_resource_name(*location)
+            if remaining_chars > 0:
+                changes = _diff_subject(proposal, *location, old_values)
+                remaining_chars -= add_changes(
+                    entry, changes, name, min(remaining_chars, MAX_RESOURCE_CHARS)
+                )
                 continue
             entry.changes_truncated = True
-            if name.startswith("nodes/"):  # So that it is found. The size of a batch bounds these.
-                entry.changes.add(resource=name, new_value=CUT)
-        _write(proposal, entry, domain)
-        if len(parts) > 1 and proposal.size > max_size:
+            # Keep the node searchable. The batch size limits the count.
+            if name.startswith("nodes/"):
+                entry.changes.add(resource=name, new_value=TRUNCATED)
+        _write_entry(proposal, entry, domain)
+        if len(by_domain) > 1 and proposal.size > max_size:
             proposal.revert(mark)
-            whole = {at: before for each in parts.values() for at, before in each.items()}
-            _write_parts(proposal, record, {proposal.identity.domain: whole})
+            all_subjects = {
+                location: old_values
+                for subjects in by_domain.values()
+                for location, old_values in subjects.items()
+            }
+            _write_domain_entries(proposal, record, {proposal.identity.domain: all_subjects})
             return
 
 
-def add_overruled(record: audit_pb2.AuditRecord, writes: list[Write]) -> None:
-    """Adds the changes from each value that has lost a conflict to the winner, which is the first of `writes`."""
+def add_conflict_changes(record: audit_pb2.AuditRecord, writes: list[Write]) -> None:
+    """Adds the diff from each losing value of a conflict to the winning value, `writes[0]`."""
     changes = (
         change
         for loser in writes[1:]
         for change in changes_between(loser.aspect, loser.body(), writes[0].body())
     )
     add_changes(record, changes)
-    record.details["principals"] = cut(", ".join(each.principal for each in writes))
+    record.details["principals"] = truncate_value(", ".join(write.principal for write in writes))
 
 
 def add_changes(
     record: audit_pb2.AuditRecord,
     changes: Iterable[Change],
     resource: str = "",
-    room_chars: int = MAX_RESOURCE_CHARS,
+    budget_chars: int = MAX_RESOURCE_CHARS,
 ) -> int:
-    """Adds the changes of one resource, and names each field that is cut. Returns their size in characters."""
+    """Adds one resource's changes to an audit entry, and returns their size in characters.
+
+    Args:
+        record: The audit entry to extend.
+        changes: The field changes to add.
+        resource: The changed resource, or empty for the entry's own resource.
+        budget_chars: The size budget. Once it is spent, each field gets a small allowance and is then marked as
+            truncated.
+    """
     size = 0
-    beyond: dict[str, int] = {}
-    cut_fields: dict[str, None] = {}
+    chars_over_budget: dict[str, int] = {}
+    truncated_fields: dict[str, None] = {}
     for path, old, new in changes:
         chars = len(resource) + len(path) + len(old) + len(new)
-        if size > room_chars:
+        if size > budget_chars:
             field = _FIELD.findall(path)[0]
-            if beyond.setdefault(field, 0) > _MIN_CHARS_OF.get(field, MIN_FIELD_CHARS):
-                cut_fields[field] = None
+            if chars_over_budget.setdefault(field, 0) > _MIN_CHARS_BY_FIELD.get(
+                field, MIN_FIELD_CHARS
+            ):
+                truncated_fields[field] = None
                 continue
-            beyond[field] += chars
+            chars_over_budget[field] += chars
         size += chars
         record.changes.add(field=path, old_value=old, new_value=new, resource=resource)
-    for field in cut_fields:
+    for field in truncated_fields:
         record.changes_truncated = True
-        record.changes.add(field=field, old_value=CUT, new_value=CUT, resource=resource)
+        record.changes.add(field=field, old_value=TRUNCATED, new_value=TRUNCATED, resource=resource)
     return size
 
 
-def _replaced(proposal: Proposal, mark: Mark) -> _Replaced:
-    replaced: _Replaced = {}
+def _collect_replaced_values(proposal: Proposal, mark: Mark) -> _ReplacedValues:
+    replaced: _ReplacedValues = {}
     for (domain, subject, aspect), siblings in proposal.replaced_since(mark).items():
-        if aspect not in NOT_SHOWN:
+        if aspect not in UNAUDITED_ASPECTS:
             replaced.setdefault((domain, subject), {})[aspect] = siblings
     return replaced
 
 
-def _changes(
+def _diff_subject(
     proposal: Proposal, domain: str, subject: str, before: dict[Aspect, Siblings]
 ) -> Iterator[Change]:
-    """Yields the changes of one subject. Its values outlast a deletion in the log, but count as gone."""
+    """Yields the changes to one subject. A deleted subject's values remain in the log, but are treated as removed."""
     existed = exists = True
     if EXISTENCE in before:
         key, siblings = Key(domain, subject, EXISTENCE), before[EXISTENCE]
         existed = bool(siblings) and winner_of(key, siblings, proposal.state.rank).body().exists
         exists = key.require(proposal).exists
         before = before | {
-            each: proposal.siblings(Key(domain, subject, each))
-            for collection, each in _VALUES
-            if subject.startswith(collection) and each not in before
+            value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
+            for collection, value_aspect in _RESOURCE_ASPECTS
+            if subject.startswith(collection) and value_aspect not in before
         }
     if PLACEMENT in before:
         placement = PLACEMENT.require(proposal, domain, subject)
-        if placement.moved_from_domain:  # All else is a copy.
+        if placement.moved_from_domain:  # A move only copies the other aspects.
             yield "placement.domain", placement.moved_from_domain, placement.domain
             return
     for aspect, values in before.items():
@@ -213,7 +255,7 @@ def _copy(record: audit_pb2.AuditRecord) -> audit_pb2.AuditRecord:
     return audit_pb2.AuditRecord.FromString(record.SerializeToString())
 
 
-def _write(proposal: Proposal, record: audit_pb2.AuditRecord, domain: str) -> None:
+def _write_entry(proposal: Proposal, record: audit_pb2.AuditRecord, domain: str) -> None:
     identity = proposal.identity
     if domain != identity.domain and not proposal.state.authority.is_within(
         domain, identity.domain

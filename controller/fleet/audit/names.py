@@ -1,16 +1,16 @@
-"""The one name of a resource in audit entries, and the shorter names by which people ask for it."""
+"""Canonical resource names in audit entries, and the short forms that users can search by."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-#: Resources whose names have no domain, so that a node keeps its name when it moves.
+#: Matches resources whose canonical name omits the domain. For example, a node keeps its name when it moves.
 _WITHOUT_DOMAIN: Final = re.compile(
     r"domains/[^/]+/((?:nodes|commands|conflicts|controllers|domains|attention|unapplied)/.+)"
 )
 
-#: What the command line calls the resources of a collection, if that is not its name without the "s".
+#: CLI kind names for the collections where dropping the trailing "s" does not give the kind.
 _KINDS: Final = {
     "join-tokens": ("token", "tokens"),
     "policies": ("policy",),
@@ -19,29 +19,29 @@ _KINDS: Final = {
 }
 
 
-def canonical(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Returns the name that the API uses: "nodes/n1" for "domains/north/nodes/n1"."""
-    found = _WITHOUT_DOMAIN.fullmatch(name)
-    return found[1] if found else name
+    match = _WITHOUT_DOMAIN.fullmatch(name)
+    return match[1] if match else name
 
 
-def name_of(domain: str, subject: str) -> str:
-    """Returns the canonical name of the subject of a fact."""
-    return canonical(f"domains/{domain}/{subject}")
+def audit_resource_name(domain: str, subject: str) -> str:
+    """Returns the canonical resource name for a subject in a domain."""
+    return canonical_name(f"domains/{domain}/{subject}")
 
 
-def is_called(name: str, asked: str) -> bool:
-    """Tells whether `asked` is a form of a canonical name: itself, or [KIND/][DOMAIN/]ID."""
-    if name == asked:
+def matches_resource_name(name: str, query: str) -> bool:
+    """Returns whether `query` refers to the canonical `name`, either exactly or in the form [KIND/][DOMAIN/]ID."""
+    if name == query:
         return True
-    if "/" not in name or asked.rpartition("/")[2] not in name:
+    if "/" not in name or query.rpartition("/")[2] not in name:
         return False
-    words = name.split("/")
-    if words[0] == "domains":
-        collection, ids = words[::2][-1], words[1::2]
+    segments = name.split("/")
+    if segments[0] == "domains":
+        collection, ids = segments[::2][-1], segments[1::2]
     else:
-        collection, ids = words[0], words[1:]
+        collection, ids = segments[0], segments[1:]
     kinds = (collection, *_KINDS.get(collection, (collection.removesuffix("s"),)))
-    short = ("/".join(ids), ids[-1])
-    kind, _, rest = asked.partition("/")
-    return asked in short or (kind in kinds and rest in short)
+    short_forms = ("/".join(ids), ids[-1])
+    kind, _, rest = query.partition("/")
+    return query in short_forms or (kind in kinds and rest in short_forms)

@@ -1,4 +1,6 @@
-"""The plain word for each action: the first word of its method, or the name of an observation, by default."""
+"""Maps actions to the verbs shown in the audit log. The default is the first word of the RPC method, or the
+observation's name.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,8 @@ from typing import Any, Final
 
 from souverix.formatting import enum_field_name
 
-#: Requests that name their action in a field.
-_FIELDS: Final = {
+#: Request types that select their action with a field, and the name of that field.
+_ACTION_FIELDS: Final = {
     "TransitionNodeRequest": "transition",
     "ControlRolloutRequest": "action",
     "MarkAttentionItemRequest": "state",
@@ -16,7 +18,7 @@ _FIELDS: Final = {
     "AdvanceRotationRequest": "step",
 }
 
-#: By method, observation, or value of such a field.
+#: Verb overrides, keyed by RPC method, observation name or action field value.
 _VERBS: Final = {
     "BatchCreateNodes": "create",
     "BatchUpdateNodes": "update",
@@ -49,14 +51,14 @@ _VERBS: Final = {
 _LATER_WORDS: Final = re.compile(r"(?<=[a-z])[A-Z].*")
 
 
-def verb_of(action: str) -> str:
-    """Returns the verb of a method or an observation: "update" for "souverix.v1.NodeService/UpdateNode"."""
+def action_verb(action: str) -> str:
+    """Returns the verb for an RPC method or observation, such as "update" for "souverix.v1.NodeService/UpdateNode"."""
     name = action.rpartition("/")[2]
     default = name if "." in name else _LATER_WORDS.sub("", name).lower().replace("_", "-")
     return _VERBS.get(name, default)
 
 
-def verb_in(request: Any) -> str:
-    """Returns the verb that a request names, or an empty string if its method says all."""
-    field = _FIELDS.get(type(request).__name__)
-    return verb_of(enum_field_name(request, field)) if field and getattr(request, field) else ""
+def request_verb(request: Any) -> str:
+    """Returns the verb selected by a request's action field, or an empty string if no such field is set."""
+    field = _ACTION_FIELDS.get(type(request).__name__)
+    return action_verb(enum_field_name(request, field)) if field and getattr(request, field) else ""

@@ -1,1 +1,1 @@
-"""Desired state: the merge of policies and overrides, and the constraints on changing a node. Does no I/O."""
+"""Desired state: merging policies and overrides, and the constraints on changing a node. Performs no I/O."""

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import spell_path
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.documents import Keys, leaves, merge
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -57,7 +57,7 @@ class GovernedField(NamedTuple):
         """Returns the field's path, such as "components.agent.target_version"."""
         if not self.component:
             return self.name
-        return spell_path((COMPONENTS_FIELD, self.component, self.name))
+        return format_path((COMPONENTS_FIELD, self.component, self.name))
 
     def holder_in(self, level: Level) -> Any:
         """Returns the message in `level` that contains the field. Adds the component if it is missing."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import NamedTuple
 
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
@@ -199,7 +199,7 @@ def _check_files_allowed(facts: Facts, token: tokens.Record, newcomer: Newcomer)
     # The certificate of a relay must not be a way to take a bound node out of its TPM.
     if (
         token.spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
-        and binding_of(facts, domain, newcomer.node) is None
+        and read_active_binding(facts, domain, newcomer.node) is None
     ):
         return
     if demanding := demanding_domain(facts, domain):

@@ -11,7 +11,11 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from controller.fleet.attestation.bindings import former_keys, in_force, recorded_binding
+from controller.fleet.attestation.bindings import (
+    binding_if_active,
+    former_keys,
+    read_binding_record,
+)
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import tokens
@@ -136,7 +140,7 @@ class TpmAdmission:
         else:
             self._domain = next((each.domain for each in self._listings.values()), site.domain)
         self._recorded = TPM_BINDING.read(facts, self._domain, self._subject)
-        self._bound = in_force(self._recorded)
+        self._bound = binding_if_active(self._recorded)
         self._key = max(applicant.manufacturers, key=self._standing)
         manufacturer = applicant.manufacturers[self._key]
         # It was found for the domain of an entry, which may not be the node's.
@@ -215,7 +219,7 @@ class TpmAdmission:
         """Tells whether the TPM is bound to a node that is not retired."""
         facts, subject = self._facts, f"nodes/{node}"
         home = home_of(facts, subject, self._site.domain)
-        binding = recorded_binding(facts, node, self._site.domain)
+        binding = read_binding_record(facts, node, self._site.domain)
         if home is None or binding is None or not exists(facts, home.domain, subject):
             return False
         lifecycle = LIFECYCLE.read(facts, home.domain, subject)

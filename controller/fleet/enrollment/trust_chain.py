@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment import hardware
@@ -48,7 +48,7 @@ def quote_by(
 def fill_trust_chain(node: node_pb2.Node, facts: Facts, now_ms: int) -> None:
     """Fills `trust.tpm` and `trust.steps`, after the score and `key_storage`."""
     trust = node.trust
-    if binding := binding_of(facts, node.domain, node.id):
+    if binding := read_active_binding(facts, node.domain, node.id):
         trust.tpm.CopyFrom(binding)
         steps = list(_steps_with_tpm(node, facts, now_ms))
     elif trust.key_storage:

@@ -7,7 +7,7 @@ from typing import Final
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import spell_path
+from controller.fleet.configuration_drift import format_path
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.facts import Facts
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -95,7 +95,7 @@ def compare_files(
     else:
         return None
     return drift_pb2.ComponentDrift(
-        field=spell_path((COMPONENTS_FIELD, state.name, FILES_FIELD)),
+        field=format_path((COMPONENTS_FIELD, state.name, FILES_FIELD)),
         desired="its templates",
         actual=found,
         impact=impact,

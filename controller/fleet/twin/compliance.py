@@ -12,8 +12,8 @@ from controller.fleet.configuration_drift import (
     FieldDifference,
     Path,
     configuration_hash,
-    fields_of,
-    spell_path,
+    flatten_document,
+    format_path,
 )
 from controller.fleet.desired.effective import EffectiveState, GovernedField, policy_to_follow
 from controller.fleet.desired.sources import contributions_by_key
@@ -146,5 +146,7 @@ class ComplianceChecker:
     def _keys_of(self, document: Struct) -> dict[Path, str]:
         digest = configuration_hash(document)
         if digest not in self._names_by_hash:
-            self._names_by_hash[digest] = {path: spell_path(path) for path in fields_of(document)}
+            self._names_by_hash[digest] = {
+                path: format_path(path) for path in flatten_document(document)
+            }
         return self._names_by_hash[digest]

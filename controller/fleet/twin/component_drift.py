@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 from controller.fleet.assignment.guard import is_configuration_withdrawn
 from controller.fleet.configuration_drift import (
-    DIFFERS_SEVERITY,
+    MISMATCH_SEVERITY,
     ComparisonRules,
     FieldDifference,
     Leaf,
     compare_fields,
     configuration_hash,
-    fields_of,
+    flatten_document,
 )
 from controller.fleet.desired.effective import GovernedField
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
@@ -129,11 +129,14 @@ class ComponentComparison:
                 field=str(field),
                 desired=desired_hash,
                 actual=state.config_hash,
-                severity=DIFFERS_SEVERITY,
+                severity=MISMATCH_SEVERITY,
             )
             self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
         elif state.version or state.HasField("configuration") or self._actual.stores_documents:
-            desired, found = fields_of(spec.configuration), fields_of(state.configuration)
+            desired, found = (
+                flatten_document(spec.configuration),
+                flatten_document(state.configuration),
+            )
             self.differences += (
                 DriftObject(f"{field}.{each.field}", each.actual, each, field)
                 for each in compare_fields(desired, found, self._rules)

@@ -14,11 +14,11 @@ from functools import partial
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.configuration_drift import (
-    DIFFERS_SEVERITY,
+    MISMATCH_SEVERITY,
     ComparisonRules,
     FieldDifference,
     difference_message,
-    join_rules,
+    merge_drift_rules,
 )
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -261,7 +261,7 @@ class DriftAnalyzer:
             if until_ms > self.now_ms:
                 next_ms = min(next_ms, until_ms)
                 continue
-            severity = rules.severity_of((MEASURED_FIELD, *name.split(".")), DIFFERS_SEVERITY)
+            severity = rules.severity_of((MEASURED_FIELD, *name.split(".")), MISMATCH_SEVERITY)
             drift = drift_pb2.ValueDrift(
                 value=name,
                 limit=format_limit(limit),
@@ -318,7 +318,7 @@ def _applicable_components(
 
 
 def _rules_of(policies: Sequence[PolicyAt]) -> ComparisonRules:
-    return join_rules(
+    return merge_drift_rules(
         (policy.spec.drift_rules, policy.spec.enforced)
         for policy in policies
         if policy.spec.HasField("drift_rules")

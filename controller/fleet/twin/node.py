@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from controller.fleet.attestation.record import state_at, state_in
+from controller.fleet.attestation.record import integrity_at, recorded_integrity
 from controller.fleet.facts import (
     Facts,
     Home,
@@ -74,12 +74,12 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     if write is None:
         return
     recorded: attestation_pb2.NodeAttestation = write.body()
-    state = state_at(recorded, now_ms)
+    state = integrity_at(recorded, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
-    attestation.reason = recorded.reason if state is state_in(recorded) else "TOO_OLD"
+    attestation.reason = recorded.reason if state is recorded_integrity(recorded) else "TOO_OLD"
     attestation.transition_time.CopyFrom(
-        recorded.transition_time if state is state_in(recorded) else recorded.expire_time
+        recorded.transition_time if state is recorded_integrity(recorded) else recorded.expire_time
     )
     for field in ("initial_time", "last_verified_time", "expire_time"):
         if recorded.HasField(field):

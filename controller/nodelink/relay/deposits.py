@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.auth.client_identity import current_client
-from controller.fleet.attestation.bindings import binding_of, tls_key_hash
+from controller.fleet.attestation.bindings import read_active_binding, tls_key_hash
 from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
@@ -60,7 +60,7 @@ class Deposits:
             ack.problem = str(refusal)
             return ack
         facts = self._link_manager.replica.state
-        binding = binding_of(facts, home.domain, deposit.node)
+        binding = read_active_binding(facts, home.domain, deposit.node)
         # A copy of the disk has the agent's key, and a relay accepts its earlier certificate.
         if binding is not None and batch.tls_key_hash != tls_key_hash(binding):
             ack.sequence = highest_report(facts, home.domain, deposit.node, deposit.source)

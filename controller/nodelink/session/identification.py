@@ -14,7 +14,7 @@ from typing import NoReturn
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import demanding_domain
 from controller.fleet.enrollment.enrollments import certificate_of
@@ -172,7 +172,7 @@ class Identification:
     async def _check_hardware(self, home: Home, certificate_owner: ClientIdentity) -> None:
         """Refuses a key for secrets that is not the bound one, and a newcomer without the TPM that is demanded."""
         facts, node = self._link_manager.replica.state, self.hello.node
-        binding = binding_of(facts, home.domain, node)
+        binding = read_active_binding(facts, home.domain, node)
         if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
             await self._refuse(
                 home,

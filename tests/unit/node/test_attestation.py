@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.fleet.attestation.statement import read_statement
+from controller.fleet.attestation.statement import verify_statement
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.linux_host import PROGRAM_ROOT, LinuxHost
@@ -101,7 +101,7 @@ def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
 
 
 def test_the_controllers_side_reads_what_the_agents_side_signs(tmp_path: Path) -> None:
-    said = read_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
+    said = verify_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
     assert list(said.registers) == ["a", "b"]
     assert said.parts_of("b") == [("x", "sha256:" + "01" * 32)]
 

@@ -10,7 +10,7 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.feeds.offers import FeedOffers
 from controller.features.advisories.feeds.presence import Presence
 from controller.features.supply.sboms.index import LiveSboms
-from controller.fleet.attention.signals import FeedSourceSignal, OldFeedSignal
+from controller.fleet.attention.signals import FeedSourceSignal, StaleFeedSignal
 from controller.rpc.host import Host
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry import catalogue
@@ -29,11 +29,11 @@ def install(host: Host) -> LiveFeeds:
     async def loaded() -> None:
         await feeds.loaded.wait()
 
-    def old_feeds() -> Iterator[OldFeedSignal]:
+    def old_feeds() -> Iterator[StaleFeedSignal]:
         for feed in feeds.listed():
             if feed.stale:
                 day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
-                yield OldFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
+                yield StaleFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
 
     def ages() -> Iterator[catalogue.GaugeValue]:
         for ecosystem, state in feeds.states.items():
@@ -46,7 +46,7 @@ def install(host: Host) -> LiveFeeds:
     host.before_serving(loaded)
     host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.copied))
     host.serve(feeds_pb2, offers, machines_only=True)
-    host.signals.provide(OldFeedSignal, old_feeds)
+    host.signals.provide(StaleFeedSignal, old_feeds)
     host.signals.provide(
         FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items())
     )

@@ -8,7 +8,7 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.declared_secrets import replaced_secrets, secrets_of
+from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.desired.effective import (
     PolicyAt,
     declared_in,
@@ -109,7 +109,7 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     """Finds secrets in the target that a retained revision had replaced. An undo, a revert or an abort can do this."""
     if history.current is None or history.target is None:
         return
-    if restored := replaced_secrets(history, set(secrets_of(history.target.spec))):
+    if restored := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
         since_ms = max(restored.values())
         message = (
             f"revision {history.target.id} delivers an earlier value of {some_of(sorted(restored), NAMED_SECRETS)}; "

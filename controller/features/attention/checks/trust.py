@@ -16,8 +16,8 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.record import format_findings, state_at, state_in
+from controller.fleet.attestation.policy import resolve_attestation_policy
+from controller.fleet.attestation.record import format_findings, integrity_at, recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import versions_in
 from controller.fleet.facts import Facts, domains_of, effective_ms
@@ -191,7 +191,7 @@ ATTESTATION_MISSING = AttentionKind(
 
 
 def _attestation_matters(facts: Facts, domain: str) -> bool:
-    expected = expected_in(facts, domain)
+    expected = resolve_attestation_policy(facts, domain)
     return (
         expected.has_expectations
         and expected.on_failure >= attestation_pb2.FAILURE_ACTION_ATTENTION
@@ -227,8 +227,10 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     recorded = node.value(ATTESTATION)
     if recorded is None or not _attestation_matters(node.facts, node.domain):
         return
-    state = state_at(recorded, node.now_ms)
-    since = recorded.transition_time if state is state_in(recorded) else recorded.expire_time
+    state = integrity_at(recorded, node.now_ms)
+    since = (
+        recorded.transition_time if state is recorded_integrity(recorded) else recorded.expire_time
+    )
     since_ms = since.ToMilliseconds()
     if state is Integrity.FAILED:
         message = f"its attestation has failed: {format_findings(recorded)}"

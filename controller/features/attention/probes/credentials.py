@@ -7,10 +7,10 @@ from datetime import datetime
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.attention.signals import (
-    AuthorityKeySignal,
-    HeldCertificate,
+    CaKeySignal,
+    CertificateSignal,
     ProviderKeysSignal,
 )
 from controller.fleet.revocation.entries import RevokedCaller
@@ -34,11 +34,13 @@ CERTIFICATE_EXPIRING = AttentionKind(
 @probe(slow=True)
 def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
     """Checks all certificates in use. The shortest notice is hours, and ten thousand links take some milliseconds."""
-    return check_certificates(context.signals.read(HeldCertificate), context.limits, context.now_ms)
+    return check_certificates(
+        context.signals.read(CertificateSignal), context.limits, context.now_ms
+    )
 
 
 def check_certificates(
-    certificates: Iterable[HeldCertificate], limits: Limits, now_ms: int
+    certificates: Iterable[CertificateSignal], limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
     """Yields the certificates that expire soon, and those whose renewal fails, even if they are valid for long."""
     for each in certificates:
@@ -80,7 +82,7 @@ CA_KEY_FAILING = AttentionKind(
 @probe()
 def probe_authority_key(context: ProbeContext) -> Iterator[Condition]:
     """Checks the PKCS#11 token of the domain's authority."""
-    for key in context.signals.read(AuthorityKeySignal):
+    for key in context.signals.read(CaKeySignal):
         stopped = (
             f"no certificate is issued or renewed: {key.problem}. The controller's own certificate ends at "
             f"{key.own_not_after:%Y-%m-%dT%H:%M:%SZ}"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import FeedSourceSignal, OldFeedSignal
+from controller.fleet.attention.signals import FeedSourceSignal, StaleFeedSignal
 from souverix.v1 import attention_pb2
 
 FEED_STALE = AttentionKind(
@@ -39,7 +39,9 @@ def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
         subject, step = f"controllers/{context.controller}", "souverixctl get feeds"
         return Condition(kind, context.domain, subject, severity, context.now_ms, message, step)
 
-    if old := [each for each in context.signals.read(OldFeedSignal) if each.day or each.is_needed]:
+    if old := [
+        each for each in context.signals.read(StaleFeedSignal) if each.day or each.is_needed
+    ]:
         named = ", ".join(
             f"{ecosystem} ends on {day}" if day else f"{ecosystem} has single records only"
             for ecosystem, day, _ in old

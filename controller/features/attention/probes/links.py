@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, rough_extent
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import home_of
 from federation.sync.phases import Phase
 from souverix.v1 import attention_pb2
@@ -56,7 +56,9 @@ def probe_peers(context: ProbeContext) -> Iterator[Condition]:
             yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 
 
-def check_peer(peer: PeerSignals, domain: str, limits: Limits, now_ms: int) -> Iterator[Condition]:
+def check_peer(
+    peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int
+) -> Iterator[Condition]:
     """Yields the problems of a link, as seen by a controller of `domain`."""
     subject, severity = f"controllers/{peer.controller}", Severity.MEDIUM
     behind_s = peer.behind_ms / 1000
@@ -157,7 +159,7 @@ def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
             yield backlog_condition(signal, context.limits)
 
 
-def backlog_condition(signal: BacklogSignal, limits: Limits) -> Condition:
+def backlog_condition(signal: BacklogSignal, limits: AttentionLimits) -> Condition:
     """Returns the condition of a connected node with many waiting reports."""
     return Condition(
         NODE_SYNC_DEBT,

@@ -12,7 +12,7 @@ from controller.eventlog.port import Space
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import BackupSignal, CopiesSignal
+from controller.fleet.attention.signals import BackupSignal, ContentReplicationSignal
 from souverix.v1 import attention_pb2
 
 DISK_FULL = AttentionKind(
@@ -158,7 +158,7 @@ COPIES_MISSING = AttentionKind(
 def probe_copies(context: ProbeContext) -> Iterator[Condition]:
     """Yields the replicas that could not replace this one without a loss."""
     own = context.replica.config.controller.replica
-    for replica, reason in context.signals.read(CopiesSignal):
+    for replica, reason in context.signals.read(ContentReplicationSignal):
         yield Condition(
             COPIES_MISSING,
             context.domain,

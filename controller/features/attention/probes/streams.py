@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, rough_extent
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.bounds import STREAM_SEALED
 from federation.state.names import is_stranded
 from federation.state.state import State
@@ -37,7 +37,9 @@ def probe_streams(context: ProbeContext) -> Iterator[Condition]:
     return check_streams(context.replica.state, context.domain, context.limits, context.now_ms)
 
 
-def check_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Iterator[Condition]:
+def check_streams(
+    state: State, domain: str, limits: AttentionLimits, now_ms: int
+) -> Iterator[Condition]:
     """Yields streams that are quarantined, that had runs refused, or that wait for a key or a grant."""
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream, progress in state.streams.items():

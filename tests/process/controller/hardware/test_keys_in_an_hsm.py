@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.fleet.attention.signals import AuthorityKeySignal
+from controller.fleet.attention.signals import CaKeySignal
 from souverix.pkcs11.keys import Pkcs11Key
 from tests.softhsm import SoftHsm
 from tests.unit.controller.features.rotation.rotating import REGION, ZONE, tree_in
@@ -30,7 +30,7 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
         assert issuer is not None
 
         def signals() -> str:
-            return str(list(host.signals.read(AuthorityKeySignal)))
+            return str(list(host.signals.read(CaKeySignal)))
 
         def stored() -> list[bytes]:
             return [entry for name, entry in store.shared.entries.items() if "authority" in name]

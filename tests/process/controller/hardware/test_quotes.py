@@ -13,14 +13,18 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.attestation.bindings import binding_of
+from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
 from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
-from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.quotes import known_boot, read_answer
-from controller.fleet.attestation.record import decide, format_findings, quarantine
-from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.attestation.policy import resolve_attestation_policy
+from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
+from controller.fleet.attestation.record import (
+    build_quarantine_request,
+    decide_attestation,
+    format_findings,
+)
+from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.supply.admission_policy import AdmissionPolicy, spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.state.state import State
@@ -122,15 +126,17 @@ class Machine:
         """Returns what the controller would record."""
         state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
         challenge = Challenge(
-            said.nonce, ATTESTER, b"", 0, None, known_boot=known_boot(state, ROOT, "n1")
+            said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1")
         )
-        submission = read_answer(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
+        submission = verify_challenge_response(
+            state, ROOT, challenge, said, Ed25519Verifier(), self.counters
+        )
         released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
-        decision = decide(state, submission, now_ms, CONTROLLER, released)
+        decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
 
     def refusal(self, said: AttestationStatement) -> str:
-        with pytest.raises(StatementRefused) as refused:
+        with pytest.raises(StatementRejected) as refused:
             self.decision(said)
         return refused.value.reason
 
@@ -272,11 +278,12 @@ async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_
     entry = await machine.attest()
     assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
     strict = replace(
-        expected_in(served.state, ROOT), on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE
+        resolve_attestation_policy(served.state, ROOT),
+        on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE,
     )
     active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
     for rules in ({}, {BOOT_RULES[0]: ROOT}):
-        step = quarantine(
+        step = build_quarantine_request(
             entry, active, replace(strict, boot_rules=rules), is_fresh=True, principal=""
         )
         assert bool(step) == bool(rules)
@@ -407,9 +414,13 @@ async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: C
     await write(served, "domains/site", "site", attestation_policy=policy)
     await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
     released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
-    assert released.of("site", expected_in(served.state, "site").boot_rules["tpm.kernel"])
+    assert released.of(
+        "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
+    )
     await expect(served, rules=RULES)
-    assert not released.of("site", expected_in(served.state, "site").boot_rules["tpm.kernel"])
+    assert not released.of(
+        "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
+    )
 
 
 @pytest.mark.parametrize("command", [Command.PCR_READ, Command.QUOTE])
@@ -421,7 +432,7 @@ async def test_an_agent_answers_the_same_challenge_after_power_cuts_during_its_q
     command: Command,
 ) -> None:
     await machine.bind(served)
-    await write(served, f"nodes/{NODE}", tpm_binding=binding_of(served.state, ROOT, "n1"))
+    await write(served, f"nodes/{NODE}", tpm_binding=read_active_binding(served.state, ROOT, "n1"))
     await served.create_node(NODE)
     await expect(served, "kernel")
     # One more than locks a TPM out if they count as wrong passwords.

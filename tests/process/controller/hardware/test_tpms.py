@@ -14,7 +14,7 @@ import pytest
 from controller.features.attention.checks import enrollments as kinds
 from controller.features.enrollment import join, postponing
 from controller.features.moves.progress import absent_nodes
-from controller.fleet.attestation.bindings import binding_of, recorded_binding
+from controller.fleet.attestation.bindings import read_active_binding, read_binding_record
 from controller.fleet.enrollment import enrollments
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
@@ -433,11 +433,11 @@ def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     root.receive_from(hostile)
     expected = tpm_pb2.TpmBinding(endorsement_key="a")
     assert (
-        recorded_binding(root.state, "n1", "a")
-        == recorded_binding(root.state, "n1", DOMAIN)
+        read_binding_record(root.state, "n1", "a")
+        == read_binding_record(root.state, "n1", DOMAIN)
         == expected
     )
     root.submit(lambda p: move_node(p, "nodes/n1", "a", "c", principal="user:test", reason=""))
-    assert binding_of(root.state, "c", "n1") == expected
+    assert read_active_binding(root.state, "c", "n1") == expected
     # It has never connected, so the move of its site waits for it.
     assert list(absent_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == ["n1"]

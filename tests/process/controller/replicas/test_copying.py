@@ -16,7 +16,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.features.attention.probe import ProbeContext
 from controller.features.attention.probes.storage import probe_copies
 from controller.features.replicas import content
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
 from controller.replica.owners import Owned
@@ -90,7 +90,7 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
         raise NoRoom("the disk is full")
 
     def messages() -> list[str]:
-        context = ProbeContext(first.replica, list, first.signals, Limits(), 0)
+        context = ProbeContext(first.replica, list, first.signals, AttentionLimits(), 0)
         return [each.message for each in probe_copies.run(context)]
 
     first, second, stub = replicas.hosts["r1"], await replicas.start("r2"), replicas.stubs["r1"]

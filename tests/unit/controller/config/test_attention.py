@@ -11,7 +11,7 @@ from controller.config.sections import AttentionSection, ConfigError
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.scores import weight_of
-from controller.fleet.attention.rules import Severity, Weights
+from controller.fleet.attention.rules import AttentionWeights, Severity
 
 CONFIG = f"""
 [controller]
@@ -36,7 +36,7 @@ def load(tmp_path: Path, text: str) -> AttentionSection:
 
 def test_what_is_not_set_is_as_the_rules_say(tmp_path: Path) -> None:
     section = load(tmp_path, "")
-    assert section.weights() == Weights()
+    assert section.weights() == AttentionWeights()
 
 
 def test_what_is_set_counts(tmp_path: Path) -> None:

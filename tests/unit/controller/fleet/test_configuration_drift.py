@@ -12,11 +12,11 @@ from controller.fleet.configuration_drift import (
     ComparisonRules,
     FieldDifference,
     compare_fields,
-    fields_of,
-    join_rules,
-    leaf_of,
-    spell_path,
-    value_of,
+    flatten_document,
+    format_path,
+    leaf_to_value,
+    merge_drift_rules,
+    value_to_leaf,
 )
 from souverix.v1 import drift_pb2
 
@@ -43,8 +43,10 @@ def struct(document: dict[str, Any]) -> Struct:
 def differences(
     desired: dict[str, Any], actual: dict[str, Any], **rules: Any
 ) -> list[FieldDifference]:
-    joined = join_rules([(_rules(**rules), False)])
-    return compare_fields(fields_of(struct(desired)), fields_of(struct(actual)), joined)
+    joined = merge_drift_rules([(_rules(**rules), False)])
+    return compare_fields(
+        flatten_document(struct(desired)), flatten_document(struct(actual)), joined
+    )
 
 
 def _rules(defaults: dict[str, Any] | None = None, **others: Any) -> drift_pb2.DriftRules:
@@ -145,11 +147,11 @@ def test_the_longest_path_decides_how_much_a_field_matters() -> None:
 def test_the_nearer_level_decides_unless_one_above_is_enforced() -> None:
     far = _rules({"a": 1, "b": 1}, severities={"a": LOW, "b": LOW}, unordered_fields=["l"])
     near = _rules({"a": 2}, severities={"a": CRITICAL}, unordered_fields=["m"])
-    open_rules = join_rules([(far, False), (near, False)])
+    open_rules = merge_drift_rules([(far, False), (near, False)])
     assert open_rules.defaults == {("a",): 2.0, ("b",): 1.0}
     assert open_rules.severities == {"a": CRITICAL, "b": LOW}
     assert open_rules.unordered == {"l", "m"}
-    held = join_rules([(far, True), (near, False)])
+    held = merge_drift_rules([(far, True), (near, False)])
     assert held.defaults == {("a",): 1.0, ("b",): 1.0}
     assert held.severities == {"a": LOW, "b": LOW}
 
@@ -199,21 +201,23 @@ def test_the_same_fields_differ_from_either_side(
 
 @given(documents)
 def test_everything_stated_is_missing_from_an_empty_document(document: dict[str, Any]) -> None:
-    fields = fields_of(struct(document))
+    fields = flatten_document(struct(document))
     assert [d.path for d in differences(document, {})] == sorted(fields)
 
 
 @given(values)
 def test_a_value_survives_its_way_to_a_leaf_and_back(value: Any) -> None:
     document = struct({"v": value})
-    leaf = leaf_of(document.fields["v"])
-    again = value_of(leaf)
+    leaf = value_to_leaf(document.fields["v"])
+    again = leaf_to_value(leaf)
     if again is None:
         assert leaf is None
     else:
-        assert compare_fields({("v",): leaf}, {("v",): leaf_of(again)}, ComparisonRules()) == []
+        assert (
+            compare_fields({("v",): leaf}, {("v",): value_to_leaf(again)}, ComparisonRules()) == []
+        )
 
 
 @given(st.lists(text, min_size=1, max_size=3), st.lists(text, min_size=1, max_size=3))
 def test_no_two_paths_are_spelled_alike(one: list[str], other: list[str]) -> None:
-    assert (spell_path(tuple(one)) == spell_path(tuple(other))) == (one == other)
+    assert (format_path(tuple(one)) == format_path(tuple(other))) == (one == other)

@@ -8,7 +8,7 @@ from controller.features.attention.checks.controllers import check_log_rollback
 from controller.features.attention.conditions import Condition
 from controller.features.attention.fact_check import CheckContext
 from controller.fleet import set_back
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.writes.proposal import Proposal
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
@@ -25,7 +25,7 @@ def go_on(controller: MemoryController, times: int) -> None:
 
 
 def item_of(controller: MemoryController) -> Condition:
-    context = CheckContext(controller.state, Limits(), ROOT, controller.now_ms)
+    context = CheckContext(controller.state, AttentionLimits(), ROOT, controller.now_ms)
     [condition] = check_log_rollback.evaluate(context, ROOT).conditions
     return condition
 

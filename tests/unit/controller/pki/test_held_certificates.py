@@ -19,7 +19,7 @@ from controller.config.sections import (
 )
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING
-from controller.fleet.attention.signals import HeldCertificate, Signals
+from controller.fleet.attention.signals import CertificateSignal, Signals
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
@@ -105,7 +105,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
         signals = Signals()
-        signals.provide(HeldCertificate, held.current)
+        signals.provide(CertificateSignal, held.current)
         feed = AttentionFeed(root.replica, list, signals)
         task = asyncio.create_task(feed.run())
         try:

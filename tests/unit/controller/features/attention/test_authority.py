@@ -12,7 +12,7 @@ from controller.features.attention.checks.conflicts import (
 )
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.fact_check import CheckContext
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
@@ -22,7 +22,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
-LIMITS = Limits()
+LIMITS = AttentionLimits()
 ZONE = "edge-a1"
 
 

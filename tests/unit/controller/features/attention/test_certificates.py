@@ -11,18 +11,18 @@ from controller.features.attention.probes.credentials import (
     CERTIFICATE_EXPIRING,
     check_certificates,
 )
-from controller.fleet.attention.rules import Limits, Severity
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.rules import AttentionLimits, Severity
+from controller.fleet.attention.signals import CertificateSignal
 
 BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
 
 
 def judged(life: timedelta, at: timedelta, problem: str = "") -> list[Condition]:
-    held = HeldCertificate(
+    held = CertificateSignal(
         "edge-a1", "nodes/n1", BEGIN, BEGIN + life, "souverixctl describe node n1", problem
     )
     now_ms = int((BEGIN + at).timestamp() * 1000)
-    return list(check_certificates([held], Limits(), now_ms))
+    return list(check_certificates([held], AttentionLimits(), now_ms))
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from controller.features.attention.probes.streams import (
     STREAM_WAITING,
     check_streams,
 )
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
@@ -40,7 +40,7 @@ from souverix.internal.v1 import facts_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
-LIMITS = Limits()
+LIMITS = AttentionLimits()
 ZONE, REGION = "edge-a1", "region-a"
 
 

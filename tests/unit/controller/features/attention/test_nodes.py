@@ -40,7 +40,7 @@ from controller.features.attention.node_check import IN_SERVICE
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.screening import Screening
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Stage
@@ -80,7 +80,7 @@ from tests.federation_fixture import ROOT, START_MS, root_controller
 
 NODE = "nodes/n1"
 HOUR_MS = 3_600_000
-LIMITS = Limits()
+LIMITS = AttentionLimits()
 
 
 class Node:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import timestamp
 from federation.events.aspects import DELIVERY
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, root_controller
 
 NOW_MS = START_MS + 1000
-END_MS = NOW_MS + int(Limits().outcome_shown_for_s * 1000)
+END_MS = NOW_MS + int(AttentionLimits().outcome_shown_for_s * 1000)
 FAILED = command_pb2.DELIVERY_STATE_FAILED
 EXPIRED = command_pb2.DELIVERY_STATE_EXPIRED
 INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
@@ -23,7 +23,7 @@ class Command:
 
     def __init__(self) -> None:
         self._root = root_controller()
-        self._sources = FactSources(self._root.state, lambda *_: [], Limits(), ROOT)
+        self._sources = FactSources(self._root.state, lambda *_: [], AttentionLimits(), ROOT)
 
     def deliver(self, node: str, state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> None:
         """Records an outcome. With `ended_ms` 0, it states no time."""

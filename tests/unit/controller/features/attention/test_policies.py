@@ -8,7 +8,7 @@ import pytest
 
 from controller.features.attention.checks.policies import Policies
 from controller.features.attention.fact_check import CheckContext
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.history import history_of
 from controller.fleet.revisions.marks import promoted
 from tests.federation_fixture import ROOT, MemoryController
@@ -25,7 +25,7 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     assert tree.last_applied is not None
     tracker, context = (
         Policies(tree.state),
-        CheckContext(tree.state, Limits(), own_domain, tree.now_ms),
+        CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms),
     )
     results = (tracker.evaluate(context, each) for each in tracker.touched(tree.last_applied))
     return {each.kind.name: each.next_step for result in results for each in result.conditions}

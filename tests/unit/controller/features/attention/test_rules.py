@@ -10,7 +10,7 @@ from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.conditions import AttentionKind, Cause, item_id
 from controller.features.attention.scores import Score, score_of
-from controller.fleet.attention.rules import KIND_NAMES, Severity, Weights
+from controller.fleet.attention.rules import KIND_NAMES, AttentionWeights, Severity
 
 HOUR_S = 3600.0
 PATH = ("global", "region-a", "edge-zone-a1")
@@ -22,9 +22,9 @@ def score(
     age_s: float = 0.0,
     nodes: int = 1,
     extent: float = 1.0,
-    weights: Weights | None = None,
+    weights: AttentionWeights | None = None,
 ) -> Score:
-    return score_of(weights or Weights(), kind, severity, age_s, nodes, extent, PATH)
+    return score_of(weights or AttentionWeights(), kind, severity, age_s, nodes, extent, PATH)
 
 
 def test_every_kind_of_the_protocol_is_declared_exactly_once() -> None:
@@ -49,7 +49,7 @@ def test_the_examples_of_the_document_weigh_what_it_says() -> None:
     assert many.value == pytest.approx(452, abs=0.5)
     assert one.value == pytest.approx(32.5, abs=0.1)
     assert masters.value == pytest.approx(300)
-    doubled = Weights(domains={"edge-zone-a1": 2.0})
+    doubled = AttentionWeights(domains={"edge-zone-a1": 2.0})
     twice = score(NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412, weights=doubled)
     assert twice.value == pytest.approx(2 * many.value)
 
@@ -67,6 +67,6 @@ def test_nodes_and_extent_raise_the_score_slowly() -> None:
 
 
 def test_the_nearest_domain_with_a_weight_decides() -> None:
-    weights = Weights(domains={"global": 3.0, "region-a": 2.0})
+    weights = AttentionWeights(domains={"global": 3.0, "region-a": 2.0})
     assert score(weights=weights).domain == 2.0
-    assert score(weights=Weights(domains={"edge-zone-b1": 9.0})).domain == 1.0
+    assert score(weights=AttentionWeights(domains={"edge-zone-b1": 9.0})).domain == 1.0

@@ -21,7 +21,7 @@ from controller.features.attention.checks.health import NODE_UNHEALTHY
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.rules import Limits, Weights
+from controller.fleet.attention.rules import AttentionLimits, AttentionWeights
 from controller.fleet.attention.signals import Signals
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
@@ -36,7 +36,7 @@ from tests.unit.controller.readmodel.fleets import tree
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 #: Limits that a random fleet reaches within its hour.
-LIMITS = Limits(
+LIMITS = AttentionLimits(
     flaps=3,
     flap_window_s=600,
     return_stuck_after_s=200,
@@ -46,7 +46,7 @@ LIMITS = Limits(
     node_clock_ahead_s=120.5,
     node_clock_behind_s=300,
 )
-RULES = SimpleNamespace(group_threshold=1, limits=lambda: LIMITS, weights=Weights)
+RULES = SimpleNamespace(group_threshold=1, limits=lambda: LIMITS, weights=AttentionWeights)
 
 
 class Fed(Follower):

@@ -14,9 +14,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.config.sections import AccessSection
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import Verdict, appraise
-from controller.fleet.attestation.record import next_record
-from controller.fleet.attestation.states import Evidence
+from controller.fleet.attestation.policy import AttestationVerdict, appraise
+from controller.fleet.attestation.record import build_next_record
+from controller.fleet.attestation.states import AttestationEvidence
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.identifiers import Aspect
@@ -90,7 +90,7 @@ async def record(
     held = await read(controller, node)
     before = held.attestation if held.HasField("attestation") else None
     now_ms = time.time_ns() // 1_000_000
-    made = next_record(before, verdict, demands, now_ms, "global-control", now_ms)
+    made = build_next_record(before, verdict, demands, now_ms, "global-control", now_ms)
     assert made is not None
     if max_age_ms:
         made.expire_time.FromMilliseconds(now_ms + max_age_ms)
@@ -374,8 +374,13 @@ async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(
 
 
 async def test_silence_of_a_node_is_told(controller: Controller) -> None:
-    made = next_record(
-        None, Verdict(Evidence.SILENT), expected("r"), time.time_ns() // 1_000_000, "c", None
+    made = build_next_record(
+        None,
+        AttestationVerdict(AttestationEvidence.SILENT),
+        expected("r"),
+        time.time_ns() // 1_000_000,
+        "c",
+        None,
     )
     assert made is not None
     await write(controller, ATTESTATION, made)

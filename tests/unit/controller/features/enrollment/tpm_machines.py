@@ -14,8 +14,8 @@ import pytest
 
 from controller.features.attention.checks.enrollments import check_enrollment
 from controller.features.attention.fact_check import CheckContext
-from controller.fleet.attention.rules import Limits
-from controller.fleet.attestation.bindings import recorded_binding
+from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.attestation.bindings import read_binding_record
 from controller.fleet.enrollment import hardware
 from controller.fleet.enrollment.enrollments import subject_of_tpm
 from controller.pki.signing import Ed25519Signer
@@ -131,7 +131,7 @@ class Site:
         await self.zone.replica.journal().submit(decide)
 
     def binding(self, node: str = "n1") -> Any:
-        return recorded_binding(self.state, node, DOMAIN)
+        return read_binding_record(self.state, node, DOMAIN)
 
     async def transit(self, transition: str, **fields: Any) -> None:
         name = f"LIFECYCLE_TRANSITION_{transition}"
@@ -275,7 +275,9 @@ class Machine:
 
     def items(self, later_ms: int = 0) -> list[Any]:
         """Returns the kinds of attention items about its enrollment."""
-        context = CheckContext(self.site.state, Limits(), DOMAIN, wall_clock_ms() + later_ms)
+        context = CheckContext(
+            self.site.state, AttentionLimits(), DOMAIN, wall_clock_ms() + later_ms
+        )
         return [
             each.kind
             for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions

@@ -16,7 +16,7 @@ from controller.features.attention.probes.storage import DISK_FULL
 from controller.features.metrics.gauges import Gauges
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import HeldCertificate, Signals
+from controller.fleet.attention.signals import CertificateSignal, Signals
 from controller.replica.blobs import BlobStore
 from controller.sync.links import Links
 from tests.unit.controller.harness import Controller
@@ -27,7 +27,7 @@ FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 
 
 @contextlib.asynccontextmanager
 async def gauging(
-    root: Controller, directory: Path, certificates: Sequence[HeldCertificate] = ()
+    root: Controller, directory: Path, certificates: Sequence[CertificateSignal] = ()
 ) -> AsyncIterator[RecordingTelemetry]:
     """Gauges a controller."""
     telemetry = root.replica.telemetry = RecordingTelemetry()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.attention.signals import CertificateSignal
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
 from tests.unit.controller.features.metrics.gauged import gauging
@@ -43,8 +43,8 @@ async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path:
 async def test_the_certificate_that_ends_first_is_gauged_by_whose_it_is(tmp_path: Path) -> None:
     now = utc_now()
 
-    def held(subject: str, hours: int) -> HeldCertificate:
-        return HeldCertificate("a1", subject, now, now + timedelta(hours=hours), "")
+    def held(subject: str, hours: int) -> CertificateSignal:
+        return CertificateSignal("a1", subject, now, now + timedelta(hours=hours), "")
 
     certificates = [held("nodes/n1", 20), held("nodes/n2", 3), held("controllers/a1-control", -1)]
     async with (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from controller.fleet.attestation.policy import Expected
+from controller.fleet.attestation.policy import EffectiveAttestationPolicy
 from controller.fleet.attestation.statement import Measurements
 from souverix.v1 import attestation_pb2
 
@@ -29,7 +29,7 @@ def expected(
     *pinned: str,
     on_failure: int = attestation_pb2.FAILURE_ACTION_ATTENTION,
     rules: Mapping[str, set[int]] | None = None,
-) -> Expected:
+) -> EffectiveAttestationPolicy:
     """Returns what is expected: pinned registers, and rules by register."""
     made = tuple((name, frozenset(map(value, allowed))) for name, allowed in (rules or {}).items())
-    return Expected(made, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)
+    return EffectiveAttestationPolicy(made, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)

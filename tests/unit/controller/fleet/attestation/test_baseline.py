@@ -10,13 +10,13 @@ from controller.fleet.attestation.baseline import (
     MAX_UPDATES,
     Baseline,
     Update,
+    accept_installed_updates,
+    add_planned_update,
     configuration_value,
-    with_installed,
-    with_planned,
 )
-from controller.fleet.attestation.policy import accepted, appraise
-from controller.fleet.attestation.statement import Measurements, digest_text
-from controller.fleet.attestation.states import Evidence
+from controller.fleet.attestation.policy import accept_measurements, appraise
+from controller.fleet.attestation.statement import Measurements, format_digest
+from controller.fleet.attestation.states import AttestationEvidence
 from souverix.trust.agent_proofs import NOT_INSPECTED, extended
 from souverix.v1 import node_pb2
 from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
@@ -41,7 +41,7 @@ class Host(NamedTuple):
         registers = {
             "agent.program": value(self.program),
             "configuration": configuration_value(configs),
-            "files": digest_text(extended(bytes.fromhex(d[7:]) for _, d in files)),
+            "files": format_digest(extended(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files, "configuration": [*configs.items()]}
         return Measurements(
@@ -118,53 +118,56 @@ def test_exactly_what_an_update_states_may_change(
 ) -> None:
     baseline = first_baseline()
     for each in sent:
-        baseline = with_planned(baseline, each)
-    verdict = appraise(host.says(), PINNED, with_installed(baseline, reported, NOW_MS))
-    assert (verdict.evidence is Evidence.HOLDS) == holds
+        baseline = add_planned_update(baseline, each)
+    verdict = appraise(host.says(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
+    assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
 def test_only_the_unexpected_files_are_findings() -> None:
-    baseline = with_planned(first_baseline(), V2)
+    baseline = add_planned_update(first_baseline(), V2)
     (finding,) = appraise(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
     assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, value(7))]
 
 
 def test_an_installed_update_is_over() -> None:
-    baseline = with_installed(with_planned(first_baseline(), V2), AT_2, NOW_MS)
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
+    baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
+    assert (
+        appraise(Host(gateway=1).says(), PINNED, baseline).evidence
+        is AttestationEvidence.CONTRADICTS
+    )
     assert baseline.updates[0].HasField("accept_time")
     # The node gets it again with each new link.
-    assert with_planned(baseline, V2) is baseline
-    assert with_installed(baseline, AT_2, NOW_MS + 1) is baseline
+    assert add_planned_update(baseline, V2) is baseline
+    assert accept_installed_updates(baseline, AT_2, NOW_MS + 1) is baseline
 
 
 def test_what_an_artifact_states_late_counts_until_the_update_is_accepted() -> None:
     silent = Update(component="gateway", version="2.0")
-    first = with_planned(first_baseline(), update(3))
-    baseline = with_planned(with_planned(first, silent), V2)
+    first = add_planned_update(first_baseline(), update(3))
+    baseline = add_planned_update(add_planned_update(first, silent), V2)
     assert baseline.updates == (update(3), V2)
 
 
 def test_an_update_that_changes_no_measurement_is_not_noted() -> None:
     baseline = first_baseline()
-    assert with_planned(baseline, Update(component="gateway", version="2.0")) is baseline
-    assert with_planned(with_planned(baseline, V2), Update()).updates == (V2,)
+    assert add_planned_update(baseline, Update(component="gateway", version="2.0")) is baseline
+    assert add_planned_update(add_planned_update(baseline, V2), Update()).updates == (V2,)
 
 
 def test_updates_that_no_node_follows_are_limited() -> None:
     baseline = first_baseline()
     for version in range(2, 20):
-        baseline = with_planned(baseline, update(version))
+        baseline = add_planned_update(baseline, update(version))
     assert [each.version for each in baseline.updates] == ["16.0", "17.0", "18.0", "19.0"]
     assert len(baseline.updates) == MAX_UPDATES
 
 
 def test_what_an_operator_accepts_stands_against_what_the_update_stated() -> None:
-    baseline = with_installed(with_planned(first_baseline(), V2), AT_2, NOW_MS)
+    baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
     said = Host(gateway=7).says()
-    after = accepted(said.registers, KEY, PINNED, baseline)
-    verdict = appraise(said, PINNED, with_installed(after, AT_2, NOW_MS))
-    assert verdict.evidence is Evidence.HOLDS
+    after = accept_measurements(said.registers, KEY, PINNED, baseline)
+    verdict = appraise(said, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
+    assert verdict.evidence is AttestationEvidence.HOLDS
     assert verdict.new_baseline is not None
     assert verdict.new_baseline.files[GATEWAY] == value(7)
 
@@ -174,20 +177,25 @@ def test_the_version_before_is_known_though_no_artifact_states_it(
     back_to: str, holds: bool
 ) -> None:
     sent = update(2, config=2, program=2)
-    baseline = with_installed(with_planned(first_baseline(), sent), reports(2, 2), NOW_MS)
+    baseline = accept_installed_updates(
+        add_planned_update(first_baseline(), sent), reports(2, 2), NOW_MS
+    )
     # Another configuration does not change which version is the one before.
-    baseline = with_planned(baseline, update(config=3))
-    baseline = with_installed(baseline, reports(2, 3), NOW_MS)
-    baseline = with_planned(baseline, Update(component="gateway", version=back_to))
+    baseline = add_planned_update(baseline, update(config=3))
+    baseline = accept_installed_updates(baseline, reports(2, 3), NOW_MS)
+    baseline = add_planned_update(baseline, Update(component="gateway", version=back_to))
     verdict = appraise(Host(config=3).says(), PINNED, baseline)
-    assert (verdict.evidence is Evidence.HOLDS) == holds
+    assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
 def test_a_version_without_a_statement_of_its_own_is_not_known() -> None:
-    baseline = with_planned(with_planned(first_baseline(), V2), V3)
-    baseline = with_installed(baseline, reports(3), NOW_MS)
-    baseline = with_planned(baseline, Update(component="gateway", version="2.0"))
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
+    baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
+    baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
+    baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))
+    assert (
+        appraise(Host(gateway=1).says(), PINNED, baseline).evidence
+        is AttestationEvidence.CONTRADICTS
+    )
 
 
 def beside(version: int) -> Update:
@@ -198,59 +206,61 @@ def beside(version: int) -> Update:
 
 
 def test_components_are_updated_and_accepted_separately() -> None:
-    baseline = with_planned(with_planned(first_baseline(), V2), beside(2))
+    baseline = add_planned_update(add_planned_update(first_baseline(), V2), beside(2))
     only_gateway = reports(2)
     only_gateway.components.add(name="beside", version="1.0")
-    baseline = with_installed(baseline, only_gateway, NOW_MS)
+    baseline = accept_installed_updates(baseline, only_gateway, NOW_MS)
     for host, holds in ((Host(2, 1), True), (Host(2, 2), True), (Host(1, 2), False)):
-        assert (appraise(host.says(), PINNED, baseline).evidence is Evidence.HOLDS) is holds
+        assert (
+            appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
+        ) is holds
     both = reports(2)
     both.components.add(name="beside", version="2.0").updates.add(
         version="2.0", previous_version="1.0", state=node_pb2.UPDATE_STATE_SUCCEEDED
     )
-    baseline = with_installed(baseline, both, NOW_MS)
-    assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not Evidence.HOLDS
-    back = with_planned(
-        with_planned(baseline, Update(component="gateway", version="1.0")), beside(3)
+    baseline = accept_installed_updates(baseline, both, NOW_MS)
+    assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
+    back = add_planned_update(
+        add_planned_update(baseline, Update(component="gateway", version="1.0")), beside(3)
     )
-    assert appraise(Host(1, 2).says(), PINNED, back).evidence is Evidence.HOLDS
+    assert appraise(Host(1, 2).says(), PINNED, back).evidence is AttestationEvidence.HOLDS
 
 
 def test_the_configuration_of_every_component_is_attested_until_its_removal() -> None:
     def holds(host: Host) -> bool:
-        return appraise(host.says(), PINNED, baseline).evidence is Evidence.HOLDS
+        return appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
 
     baseline = first_baseline()
     assert not holds(Host(db=value(5)))
 
     added, reported = update(config=5), reports(1)
     added.component = "db"
-    baseline = with_planned(baseline, added)
+    baseline = add_planned_update(baseline, added)
     assert holds(Host(db=value(5)))
     assert not holds(Host(config=5)), "the update is for another component"
 
     reported.components.add(name="db", config_hash=value(5))
-    baseline = with_installed(baseline, reported, NOW_MS)
+    baseline = accept_installed_updates(baseline, reported, NOW_MS)
     assert [holds(Host(db=each)) for each in (value(5), value(6), "")] == [True, False, False]
 
     removal = Update(component="db", is_removal=True)
     removal.measurements.registers.add(register="configuration")
-    baseline = with_planned(baseline, removal)
+    baseline = add_planned_update(baseline, removal)
     assert holds(Host())
-    baseline = with_installed(baseline, AT_1, NOW_MS)
+    baseline = accept_installed_updates(baseline, AT_1, NOW_MS)
     assert [holds(Host(db=each)) for each in (value(5), "")] == [False, True]
 
 
 @pytest.mark.parametrize(
     ("host", "evidence"),
     [
-        (Host(), Evidence.SILENT),
-        (Host(config=2), Evidence.CONTRADICTS),
-        (Host(program=2), Evidence.CONTRADICTS),
+        (Host(), AttestationEvidence.SILENT),
+        (Host(config=2), AttestationEvidence.CONTRADICTS),
+        (Host(program=2), AttestationEvidence.CONTRADICTS),
     ],
 )
 def test_an_uninspected_component_proves_nothing_and_hides_nothing(
-    host: Host, evidence: Evidence
+    host: Host, evidence: AttestationEvidence
 ) -> None:
-    statement = host._replace(db=digest_text(NOT_INSPECTED)).says()
+    statement = host._replace(db=format_digest(NOT_INSPECTED)).says()
     assert appraise(statement, PINNED, first_baseline()).evidence is evidence

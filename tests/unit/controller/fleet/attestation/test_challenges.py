@@ -7,7 +7,7 @@ import random
 import pytest
 
 from controller.fleet.attestation.challenges import MAX_CHALLENGE_AGE_S, Challenge, Challenges
-from controller.fleet.attestation.statement import StatementRefused
+from controller.fleet.attestation.statement import StatementRejected
 from souverix.trust.agent_proofs import Attester
 
 LINK = b"token"
@@ -18,7 +18,7 @@ def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) 
 
 
 def refusal(challenges: Challenges, *asked: object) -> str:
-    with pytest.raises(StatementRefused) as refused:
+    with pytest.raises(StatementRejected) as refused:
         challenges.take(*asked)  # type: ignore[arg-type]
     return refused.value.reason
 
@@ -104,7 +104,7 @@ def test_by_chance_no_nonce_is_ever_taken_twice() -> None:
             node, nonce = chance.choice(made[-20:])
             try:
                 got = challenges.take(node, LINK, nonce, now_s)
-            except StatementRefused:
+            except StatementRejected:
                 continue
             assert nonce not in taken
             assert now_s - got.made_s <= 5

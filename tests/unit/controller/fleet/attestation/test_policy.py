@@ -9,8 +9,12 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, expected_in
-from controller.fleet.attestation.states import Evidence
+from controller.fleet.attestation.policy import (
+    DEFAULT_INTERVAL_MS,
+    appraise,
+    resolve_attestation_policy,
+)
+from controller.fleet.attestation.states import AttestationEvidence
 from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -44,7 +48,7 @@ def rule(register: str, *allowed: int) -> Any:
 
 
 def test_where_nobody_declares_anything_nothing_is_expected() -> None:
-    expected = expected_in(tree().state, "region-a")
+    expected = resolve_attestation_policy(tree().state, "region-a")
     assert not expected.has_expectations
     assert (expected.interval_ms, expected.max_age_ms) == (
         DEFAULT_INTERVAL_MS,
@@ -76,7 +80,10 @@ def test_levels_add_up_and_the_strictest_of_each_counts() -> None:
             on_failure=NOTHING,
         ),
     )
-    above, below = expected_in(root.state, ROOT), expected_in(root.state, "region-a")
+    above, below = (
+        resolve_attestation_policy(root.state, ROOT),
+        resolve_attestation_policy(root.state, "region-a"),
+    )
     assert above.pinned == {"agent.program"}
     assert below.pinned == {"agent.program", "files"}
     assert (below.on_failure, below.max_age_ms) == (QUARANTINE, 900_000)
@@ -86,7 +93,7 @@ def test_levels_add_up_and_the_strictest_of_each_counts() -> None:
         verdict = appraise(
             said(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline()
         )
-        assert (verdict.evidence is Evidence.HOLDS) == (number == 2)
+        assert (verdict.evidence is AttestationEvidence.HOLDS) == (number == 2)
 
 
 def test_by_chance_whatever_holds_below_holds_above() -> None:
@@ -102,9 +109,15 @@ def test_by_chance_whatever_holds_below_holds_above() -> None:
             ]
             pinned = [register for register in registers if chance.random() < 0.5]
             declare(root, domain, Spec(rules=rules, pinned_registers=pinned))
-        above, below = expected_in(root.state, ROOT), expected_in(root.state, "region-a")
+        above, below = (
+            resolve_attestation_policy(root.state, ROOT),
+            resolve_attestation_policy(root.state, "region-a"),
+        )
         baseline = Baseline({register: value(1) for register in registers}, KEY)
         for measured in itertools.product(range(4), repeat=3):
             statement = said(KEY, **dict(zip(registers, measured, strict=True)))
-            if appraise(statement, below, baseline).evidence is Evidence.HOLDS:
-                assert appraise(statement, above, baseline).evidence is not Evidence.CONTRADICTS
+            if appraise(statement, below, baseline).evidence is AttestationEvidence.HOLDS:
+                assert (
+                    appraise(statement, above, baseline).evidence
+                    is not AttestationEvidence.CONTRADICTS
+                )

@@ -7,17 +7,21 @@ from typing import Any
 import pytest
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import Expected, Verdict, appraise
+from controller.fleet.attestation.policy import (
+    AttestationVerdict,
+    EffectiveAttestationPolicy,
+    appraise,
+)
 from controller.fleet.attestation.record import (
     MAX_PARTS_SHOWN,
-    next_record,
-    quarantine,
-    state_at,
-    state_in,
+    build_next_record,
+    build_quarantine_request,
+    integrity_at,
+    recorded_integrity,
     verified_ms,
 )
 from controller.fleet.attestation.statement import Measurements
-from controller.fleet.attestation.states import Evidence, Integrity
+from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.lifecycle.stages import Stage, Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.errors import InvalidWrite, WrongState
@@ -36,15 +40,15 @@ ATTENTION = attestation_pb2.FAILURE_ACTION_ATTENTION
 QUARANTINE = attestation_pb2.FAILURE_ACTION_QUARANTINE
 
 
-def came(number: int, demands: Expected | None = None) -> Verdict:
+def came(number: int, demands: EffectiveAttestationPolicy | None = None) -> AttestationVerdict:
     statement = said(r=number)
     return appraise(statement, demands or expected("r"), PINNED)
 
 
 def record(
-    before: Any, evidence: Verdict, now_ms: int = NOW_MS, demand_ms: int | None = None
+    before: Any, evidence: AttestationVerdict, now_ms: int = NOW_MS, demand_ms: int | None = None
 ) -> Any:
-    return next_record(before, evidence, expected("r"), now_ms, "c", demand_ms)
+    return build_next_record(before, evidence, expected("r"), now_ms, "c", demand_ms)
 
 
 def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
@@ -56,7 +60,7 @@ def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
 
 def test_a_success_is_recorded_at_first_and_then_when_half_its_time_is_over() -> None:
     entry = verified()
-    assert state_in(entry) is Integrity.VERIFIED
+    assert recorded_integrity(entry) is Integrity.VERIFIED
     assert entry.reason == "AS_EXPECTED"
     assert entry.expire_time.ToMilliseconds() == NOW_MS + MAX_AGE_MS
     half_ms = NOW_MS + MAX_AGE_MS // 2
@@ -79,13 +83,13 @@ def test_what_is_recorded_is_never_newer_than_the_truth_and_at_most_half_its_tim
         entry = made if made is not None else entry
         recorded_ms = entry.last_verified_time.ToMilliseconds()
         assert 0 <= truth_ms - recorded_ms < MAX_AGE_MS / 2
-        assert state_at(entry, now_ms) is Integrity.VERIFIED
+        assert integrity_at(entry, now_ms) is Integrity.VERIFIED
 
 
 def test_a_policy_that_counts_shorter_is_recorded_at_once() -> None:
     entry = verified()
-    shorter = Expected((), frozenset({"r"}), 10_000, 60_000, ATTENTION)
-    made = next_record(entry, came(1), shorter, NOW_MS + 1_000, "c", None)
+    shorter = EffectiveAttestationPolicy((), frozenset({"r"}), 10_000, 60_000, ATTENTION)
+    made = build_next_record(entry, came(1), shorter, NOW_MS + 1_000, "c", None)
     assert made is not None
     assert made.expire_time.ToMilliseconds() == NOW_MS + 61_000
 
@@ -93,15 +97,15 @@ def test_a_policy_that_counts_shorter_is_recorded_at_once() -> None:
 def test_a_verification_runs_out_whether_or_not_that_is_recorded() -> None:
     entry = verified()
     end_ms = NOW_MS + MAX_AGE_MS
-    assert state_at(entry, end_ms - 1) is Integrity.VERIFIED
+    assert integrity_at(entry, end_ms - 1) is Integrity.VERIFIED
     assert verified_ms(entry, end_ms - 1) == NOW_MS
-    assert state_at(entry, end_ms) is Integrity.EXPIRED
+    assert integrity_at(entry, end_ms) is Integrity.EXPIRED
     assert verified_ms(entry, end_ms) is None
-    assert record(entry, Verdict(Evidence.AGED), end_ms - 1) is None
-    aged = record(entry, Verdict(Evidence.AGED), end_ms)
+    assert record(entry, AttestationVerdict(AttestationEvidence.AGED), end_ms - 1) is None
+    aged = record(entry, AttestationVerdict(AttestationEvidence.AGED), end_ms)
     assert aged.state == Integrity.EXPIRED
     assert aged.previous_state == Integrity.VERIFIED
-    assert record(aged, Verdict(Evidence.AGED), end_ms + 1) is None
+    assert record(aged, AttestationVerdict(AttestationEvidence.AGED), end_ms + 1) is None
     # Verified again before it was recorded: it had expired all the same.
     again = record(entry, came(1), end_ms)
     assert not again.renewal
@@ -136,12 +140,12 @@ def test_what_is_measured_anew_is_recorded_though_nothing_is_expected_of_it() ->
 
 
 def test_silence_is_recorded_of_a_node_that_never_attested() -> None:
-    silent = record(None, Verdict(Evidence.SILENT))
+    silent = record(None, AttestationVerdict(AttestationEvidence.SILENT))
     assert (silent.state, silent.reason) == (
         Integrity.UNKNOWN,
         "NO_ANSWER",
     )
-    assert record(verified(), Verdict(Evidence.SILENT), NOW_MS + 1) is None
+    assert record(verified(), AttestationVerdict(AttestationEvidence.SILENT), NOW_MS + 1) is None
 
 
 @pytest.mark.parametrize(
@@ -160,7 +164,7 @@ def test_a_failure_quarantines_where_the_domain_has_it_so(
 ) -> None:
     entry = record(verified(), came(2), NOW_MS + 1)
     lived = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
-    asked = quarantine(
+    asked = build_quarantine_request(
         entry, lived, expected("r", on_failure=on_failure), is_fresh=is_fresh, principal="c"
     )
     assert (asked is not None) == isolates
@@ -168,12 +172,12 @@ def test_a_failure_quarantines_where_the_domain_has_it_so(
 
 def test_a_verified_node_is_not_quarantined() -> None:
     demands = expected("r", on_failure=QUARANTINE)
-    assert quarantine(verified(), None, demands, is_fresh=True, principal="c") is None
+    assert build_quarantine_request(verified(), None, demands, is_fresh=True, principal="c") is None
 
 
 def quarantined() -> lifecycle_pb2.LifecycleState:
     entry = record(verified(), came(2), NOW_MS + 1)
-    asked = quarantine(
+    asked = build_quarantine_request(
         entry, None, expected("r", on_failure=QUARANTINE), is_fresh=True, principal="c"
     )
     assert asked is not None
@@ -213,7 +217,7 @@ def test_what_a_node_measured_fills_no_log() -> None:
     demands = expected(*names)
     baseline = Baseline({name: value(1) for name in names}, KEY)
     verdict = appraise(statement, demands, baseline)
-    made = next_record(None, verdict, demands, NOW_MS, "c", None)
+    made = build_next_record(None, verdict, demands, NOW_MS, "c", None)
     assert made is not None
     assert len(made.findings) == 20
     assert sum(len(each.parts) for each in made.findings) == MAX_PARTS_SHOWN

@@ -11,8 +11,8 @@ from google.protobuf.message import DecodeError
 from controller.fleet.attestation.statement import (
     MAX_EVENTS,
     MAX_REGISTERS,
-    StatementRefused,
-    read_statement,
+    StatementRejected,
+    verify_statement,
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
@@ -42,13 +42,13 @@ def signed(said: Statement, attester: Attester = SPEAKER) -> Statement:
 
 
 def refusal(said: Statement, attester: Attester = SPEAKER) -> str:
-    with pytest.raises(StatementRefused) as refused:
-        read_statement(said, attester, VERIFIER)
+    with pytest.raises(StatementRejected) as refused:
+        verify_statement(said, attester, VERIFIER)
     return refused.value.reason
 
 
 def test_a_statement_in_order_is_read() -> None:
-    said = read_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
+    said = verify_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
     assert said.registers["b"] == "sha256:" + "0" * 64
     assert said.parts_of("a") == [("f0", "sha256:" + "01" * 32)]
     assert (said.run, said.node_ms) == ("r1", 1_800_000_000_000)
@@ -155,14 +155,14 @@ def test_registers_are_named_once_in_order_and_follow_from_their_parts() -> None
 def test_no_mutated_statement_says_anything_else() -> None:
     chance = random.Random(11)
     whole = signed(unsigned(a=[b"\x01" * 32], b=[b"\x02" * 32] * 3)).SerializeToString()
-    original = read_statement(Statement.FromString(whole), SPEAKER, VERIFIER)
+    original = verify_statement(Statement.FromString(whole), SPEAKER, VERIFIER)
     refused = 0
     for _ in range(2_000):
         raw = bytearray(whole)
         raw[chance.randrange(len(raw))] ^= 1 << chance.randrange(8)
         try:
-            said = read_statement(Statement.FromString(bytes(raw)), SPEAKER, VERIFIER)
-        except (DecodeError, StatementRefused):
+            said = verify_statement(Statement.FromString(bytes(raw)), SPEAKER, VERIFIER)
+        except (DecodeError, StatementRejected):
             refused += 1
             continue
         # A flipped bit may lie where protobuf reads nothing.

@@ -6,7 +6,12 @@ import itertools
 
 import pytest
 
-from controller.fleet.attestation.states import TRANSITIONS, Evidence, Integrity, moved
+from controller.fleet.attestation.states import (
+    TRANSITIONS,
+    AttestationEvidence,
+    Integrity,
+    next_integrity_state,
+)
 from souverix.v1 import supply_chain_pb2
 
 
@@ -19,19 +24,23 @@ def test_numbers_are_the_wires() -> None:
         assert supply_chain_pb2.IntegrityState.Value(f"INTEGRITY_STATE_{name}") == state
 
 
-@pytest.mark.parametrize(("state", "evidence"), list(itertools.product(Integrity, Evidence)))
-def test_each_kind_of_evidence_at_each_state(state: Integrity, evidence: Evidence) -> None:
-    after = moved(state, evidence)
+@pytest.mark.parametrize(
+    ("state", "evidence"), list(itertools.product(Integrity, AttestationEvidence))
+)
+def test_each_kind_of_evidence_at_each_state(
+    state: Integrity, evidence: AttestationEvidence
+) -> None:
+    after = next_integrity_state(state, evidence)
     match evidence:
-        case Evidence.HOLDS:
+        case AttestationEvidence.HOLDS:
             assert after is Integrity.VERIFIED
-        case Evidence.CONTRADICTS:
+        case AttestationEvidence.CONTRADICTS:
             assert after is Integrity.FAILED
-        case Evidence.NOT_EVALUATED:
+        case AttestationEvidence.NOT_EVALUATED:
             assert after is (state if state is Integrity.FAILED else Integrity.UNKNOWN)
-        case Evidence.SILENT:
+        case AttestationEvidence.SILENT:
             assert after is (Integrity.UNKNOWN if state is Integrity.NEVER_ATTESTED else state)
-        case Evidence.AGED:
+        case AttestationEvidence.AGED:
             assert after is (Integrity.EXPIRED if state is Integrity.VERIFIED else state)
 
 
@@ -41,4 +50,4 @@ def test_only_evidence_that_holds_leads_out_of_failure() -> None:
         for (state, evidence), transition in TRANSITIONS.items()
         if state is Integrity.FAILED and transition.to is not Integrity.FAILED
     ]
-    assert ways == [Evidence.HOLDS]
+    assert ways == [AttestationEvidence.HOLDS]

@@ -6,8 +6,12 @@ import itertools
 import random
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import accepted, appraise, forbidden
-from controller.fleet.attestation.states import Evidence
+from controller.fleet.attestation.policy import (
+    accept_measurements,
+    appraise,
+    find_forbidden_registers,
+)
+from controller.fleet.attestation.states import AttestationEvidence
 from souverix.v1 import attestation_pb2
 from tests.unit.controller.fleet.attestation.attestations import (
     KEY,
@@ -58,12 +62,12 @@ def judge_register(
     wrong = wrong_by_definition(measured, allowed, pinned=pinned, baseline=baseline)
     assert [finding.reason for finding in verdict.findings] == ([wrong] if wrong else [])
     if wrong:
-        assert verdict.evidence is Evidence.CONTRADICTS
+        assert verdict.evidence is AttestationEvidence.CONTRADICTS
         assert verdict.new_baseline is None
     elif allowed is None and not pinned:
-        assert verdict.evidence is Evidence.NOT_EVALUATED
+        assert verdict.evidence is AttestationEvidence.NOT_EVALUATED
     else:
-        assert verdict.evidence is Evidence.HOLDS
+        assert verdict.evidence is AttestationEvidence.HOLDS
         new = pinned and baseline is None
         assert (verdict.new_baseline is not None) == new
 
@@ -78,7 +82,7 @@ def test_a_chance_fleet_fails_by_exactly_the_registers_that_differ() -> None:
         verdict = appraise(said(KEY, **measured), expected(*names), baseline)
         differing = sorted(n for n in names if measured.get(n) != pinned[n])
         assert [finding.register for finding in verdict.findings] == differing
-        assert (verdict.evidence is Evidence.HOLDS) == (not differing)
+        assert (verdict.evidence is AttestationEvidence.HOLDS) == (not differing)
 
 
 def test_every_level_of_rules_must_hold() -> None:
@@ -90,9 +94,9 @@ def test_every_level_of_rules_must_hold() -> None:
         demands.max_age_ms,
         demands.on_failure,
     )
-    assert appraise(said(r=1), demands, Baseline()).evidence is Evidence.HOLDS
-    assert appraise(said(r=1), stricter, Baseline()).evidence is Evidence.CONTRADICTS
-    assert appraise(said(r=2), stricter, Baseline()).evidence is Evidence.HOLDS
+    assert appraise(said(r=1), demands, Baseline()).evidence is AttestationEvidence.HOLDS
+    assert appraise(said(r=1), stricter, Baseline()).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(said(r=2), stricter, Baseline()).evidence is AttestationEvidence.HOLDS
 
 
 def test_the_first_key_is_believed_where_all_holds_and_another_contradicts() -> None:
@@ -110,7 +114,10 @@ def test_a_key_that_was_given_up_is_believed_anew_and_the_rest_stays_pinned() ->
     assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline(
         {"r": value(1)}, OTHER_KEY
     )
-    assert appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence is Evidence.CONTRADICTS
+    assert (
+        appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence
+        is AttestationEvidence.CONTRADICTS
+    )
 
 
 def test_a_register_pinned_later_is_believed_at_the_next_statement() -> None:
@@ -123,9 +130,9 @@ def test_a_register_pinned_later_is_believed_at_the_next_statement() -> None:
 def test_what_is_accepted_is_what_is_pinned_and_no_rule_is_got_around() -> None:
     registers = {"r": value(2), "s": value(9)}
     held = Baseline({"r": value(1), "old": value(3)}, KEY)
-    assert accepted(registers, OTHER_KEY, expected("r"), held) == Baseline(
+    assert accept_measurements(registers, OTHER_KEY, expected("r"), held) == Baseline(
         {"old": value(3), "r": value(2)}, OTHER_KEY
     )
-    assert forbidden(registers, expected("r", rules={"s": {1}})) == ["s"]
-    assert forbidden(registers, expected("absent")) == ["absent"]
-    assert forbidden(registers, expected("r")) == []
+    assert find_forbidden_registers(registers, expected("r", rules={"s": {1}})) == ["s"]
+    assert find_forbidden_registers(registers, expected("absent")) == ["absent"]
+    assert find_forbidden_registers(registers, expected("r")) == []
