@@ -1,1 +1,1 @@
-"""The commands. A module is imported when one of its commands is used."""
+"""The souverixctl commands. Each module is imported only when one of its commands is used."""

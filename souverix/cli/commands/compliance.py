@@ -1,4 +1,4 @@
-"""Compliance: how well the nodes of each domain fulfil the rules of their policies."""
+"""`souverixctl get compliance`, which summarizes policy compliance by domain."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.federation.domains import fetch_domains, with_members
+from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, note_freshness, show_table
@@ -20,26 +20,28 @@ from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
 
-#: The filter of the nodes that are listed.
-NOT_COMPLIANT = "compliance = VIOLATING OR compliance = UNKNOWN"
+#: Selects the nodes to list after the domain summary.
+NONCOMPLIANT_FILTER = "compliance = VIOLATING OR compliance = UNKNOWN"
 
 
-def _percent(score: float) -> str:
-    """100% means that nothing is violated."""
+def _format_percent(score: float) -> str:
+    """Formats a score between 0 and 1 as a percentage. An imperfect score is never rounded up to 100%."""
     return f"{score if score == 1 else min(score, 0.99):.0%}"
 
 
-def _score(message: drift_pb2.Compliance | drift_pb2.ComplianceSums) -> str:
-    return _percent(message.score) if message.HasField("score") else ""
+def _format_score(message: drift_pb2.Compliance | drift_pb2.ComplianceSums) -> str:
+    return _format_percent(message.score) if message.HasField("score") else ""
 
 
-def compliance_text(drift: drift_pb2.Drift) -> str:
-    """Returns the compliance of a node, for people; empty if the controller does not say it."""
+def format_compliance(drift: drift_pb2.Drift) -> str:
+    """Formats a node's compliance for display. Returns an empty string if the controller did not report it."""
     policy = drift.policy_drift
     if policy.violations:
-        return f"{_percent(policy.compliance_score)}, {counted(policy.violations, 'violation')}"
+        return (
+            f"{_format_percent(policy.compliance_score)}, {counted(policy.violations, 'violation')}"
+        )
     state = enum_field_name(drift.compliance, "state")
-    return _score(drift.compliance) or state.lower().replace("_", " ")
+    return _format_score(drift.compliance) or state.lower().replace("_", " ")
 
 
 DOMAIN_COLUMNS: Columns = {
@@ -49,33 +51,42 @@ DOMAIN_COLUMNS: Columns = {
     "VIOLATING": "summary.compliance.violating_node_count",
     "UNKNOWN": "summary.compliance.unknown_node_count",
     "NO RULES": "summary.compliance.no_rules_node_count",
-    "SCORE": lambda domain: _score(domain.summary.compliance),
+    "SCORE": lambda domain: _format_score(domain.summary.compliance),
     "AS OF": "summary.oldest_report_time",
 }
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
     "COMPLIANCE": "drift.compliance.state",
-    "SCORE": lambda node: _score(node.drift.compliance),
+    "SCORE": lambda node: _format_score(node.drift.compliance),
     "VIOLATIONS": lambda node: str(node.drift.compliance.violation_count or ""),
     Minor("POLICIES"): "drift.compliance.policies",
     "AS OF": "drift.last_sync_time",
 }
 
 
-def nodes_of(
+def build_node_list_request(
     domains: domain_pb2.ListDomainsResponse,
     domain: str,
     subtree: bool,
     condition: str,
     selected: Mapping[str, Any],
 ) -> node_pb2.ListNodesRequest:
-    """Returns the request for the nodes below a table of sums. `selected` has the options of `projections`."""
+    """Builds the request for the node list that follows a domain summary table.
+
+    Args:
+        domains: The summarized domains, used to detect whether `domain` is a cluster.
+        domain: The ID of the selected domain.
+        subtree: Whether to include the nodes of its subdomains.
+        condition: A filter expression to combine with the user's node filter.
+        selected: The values of the options defined in `projections`.
+    """
     return node_pb2.ListNodesRequest(
         domain=domain,
         include_subtree=subtree,
         include_members=any(
-            e.id == domain and e.HasField("cluster_summary") for e in domains.domains
+            candidate.id == domain and candidate.HasField("cluster_summary")
+            for candidate in domains.domains
         ),
         filter=" AND ".join(filter(None, (selected["node_filter"], condition))),
         read_mask=NODE_FIELDS,
@@ -83,7 +94,7 @@ def nodes_of(
     )
 
 
-@verbs.get.command("compliance", short_help="Show how well nodes fulfil their policies.")
+@verbs.get.command("compliance", short_help="Show policy compliance by domain and node.")
 @click.argument("target", metavar="[DOMAIN]", default="")
 @projections.domain_option
 @projections.node_options()
@@ -93,10 +104,11 @@ def nodes_of(
 def get_compliance(
     session: Session, target: str, domain: str | None, limit: int, **selected: Any
 ) -> None:
-    """Sum up compliance for a domain and all domains below, and list the nodes that violate a rule or are unknown.
+    """Summarize compliance for a domain and its subdomains, and list the nodes that violate a rule or whose compliance
+    is unknown.
 
-    SCORE is the share of the checked rules that are fulfilled. Unknown nodes are no part of it. A cluster includes its
-    members. `get drift NODE` shows the violations. `-o name` and `-o csv` show only the nodes.
+    SCORE is the percentage of checked rules that pass, excluding nodes with unknown compliance. A cluster's totals
+    include its members. Use `get drift NODE` to see a node's violations. `-o name` and `-o csv` print only the nodes.
 
     \b
     souverixctl get compliance
@@ -104,7 +116,7 @@ def get_compliance(
     """
     domain = projections.one_target(target, domain).removeprefix("domains/")
     domains = fetch_domains(session, domain, limit, **selected)
-    request = nodes_of(domains, domain, True, NOT_COMPLIANT, selected)
+    request = build_node_list_request(domains, domain, True, NONCOMPLIANT_FILTER, selected)
     request.order_by = "compliance_score"
     reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
@@ -113,8 +125,12 @@ def get_compliance(
         )
         return
     if not session.output.rows_only:
-        show_table(session, DOMAIN_COLUMNS, [*map(with_members, domains.domains)], "no domains")
+        show_table(
+            session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains"
+        )
         session.output.line()
-    note = "no node violates a rule, and none is unknown" if domains.domains else "no node matches"
+    note = (
+        "no nodes have violations or unknown compliance" if domains.domains else "no matching nodes"
+    )
     show_table(session, NODE_COLUMNS, reply.nodes, note)
     note_freshness(session, domains)

@@ -1,4 +1,4 @@
-"""`config`: the contexts, each of which names a controller and the credentials for it."""
+"""`souverixctl config`, which manages contexts. A context is a controller address with credentials."""
 
 from __future__ import annotations
 
@@ -19,29 +19,33 @@ from souverix.client.contexts import ContextsFile, context_in_use
 from souverix.client.errors import BadInput
 from souverix.trust.durable_files import write_durably
 
-#: The fields of a context that are paths.
-_PATHS = ("tls", "cert", "key", "ca", "token_file")
+#: The context fields that contain file paths.
+_PATH_FIELDS = ("tls", "cert", "key", "ca", "token_file")
 _COLUMNS: dict[str, str] = {
     "SERVER": "server",
     Minor("PRINCIPAL"): "principal",
     Minor("TLS"): "tls",
-    **{Wide(field.replace("_", " ").upper()): field for field in (*_PATHS[1:], "server_name")},
+    **{
+        Wide(field.replace("_", " ").upper()): field for field in (*_PATH_FIELDS[1:], "server_name")
+    },
 }
 
 group = Verbs(
     "config",
-    help="Choose and change contexts: controllers, and your credentials for them.\n\n"
-    "They are in ~/.config/souverix/contexts.toml, or in the file that SOUVERIX_CONTEXTS names. The Python client"
-    " reads the same file.\n\n"
-    "\b\nsouverixctl config get-contexts\nsouverixctl config use-context region-a",
+    help="Manage contexts (controller addresses and credentials).\n\n"
+    "Contexts are stored in ~/.config/souverix/contexts.toml, or in the file specified by "
+    "SOUVERIX_CONTEXTS. The Python client reads the same file.\n\n"
+    "\b\n"
+    "souverixctl config get-contexts\n"
+    "souverixctl config use-context region-a",
 )
-_name = click.argument("name", metavar="CONTEXT", shell_complete=complete_context)
+_context_argument = click.argument("name", metavar="CONTEXT", shell_complete=complete_context)
 
 
 @group.command("get-contexts")
 @format_option()
 def get_contexts(session: Session) -> None:
-    """List the contexts. A star marks the one in use.
+    """List contexts. An asterisk marks the current context.
 
     \b
     souverixctl config get-contexts
@@ -65,7 +69,7 @@ def get_contexts(session: Session) -> None:
 
 @group.command("current-context")
 def current_context(session: Session) -> None:
-    """Print the name of the context in use.
+    """Print the name of the current context.
 
     \b
     souverixctl config current-context
@@ -75,56 +79,62 @@ def current_context(session: Session) -> None:
     if not name:
         cause = "SOUVERIX_SERVER is set" if file.default else file.describe_lack("default")
         raise BadInput(
-            f"no context is in use: {cause}", "see `souverixctl config use-context --help`"
+            f"no current context: {cause}", "see `souverixctl config use-context --help`"
         )
     file.fields_of(name)
-    _report(session, name, name)
+    _print_result(session, name, name)
 
 
 @group.command("use-context")
-@_name
+@_context_argument
 def use_context(session: Session, name: str) -> None:
-    """Make a context the default. --context, SOUVERIX_CONTEXT and SOUVERIX_SERVER override the default.
+    """Set the default context. --context, SOUVERIX_CONTEXT and SOUVERIX_SERVER override the default.
 
     \b
     souverixctl config use-context region-a
     """
     file = ContextsFile.read()
     file.fields_of(name)
-    with _editing(file) as document:
+    with _edit_contexts_file(file) as document:
         document["default"] = name
-    _report(session, name, f"the default context is {name}")
+    _print_result(session, name, f"default context set to {name}")
     if context_in_use() != name:
         session.output.warn(
-            "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides it in this shell: unset them"
+            "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides the default context in this shell; unset "
+            "both to use it"
         )
 
 
 @group.command("set-context")
-@_name
+@_context_argument
 def set_context(session: Session, name: str) -> None:
-    """Create a context, or change its fields. The first context becomes the default.
+    """Create or update a context. The first context that you create becomes the default.
 
-    It stores the options --server, --principal, --tls, --cert, --key, --ca, --token-file, --server-name, --timeout and
-    --current. An empty value removes a field.
+    A context stores the values of --server, --principal, --tls, --cert, --key, --ca, --token-file, --server-name,
+    --timeout and --current. Pass an empty value to remove a field.
 
     \b
     souverixctl config set-context region-a --server c1.region-a.example:7400 --tls ~/keys
     """
     changes = session.context_fields
     if not name or not changes:
-        raise BadInput("a context needs a name and a field", "give an option such as --server")
-    changes |= {field: os.path.abspath(changes[field]) for field in _PATHS if changes.get(field)}
+        raise BadInput(
+            "a context name and at least one field are required",
+            "set a field with an option such as --server",
+        )
+    changes |= {
+        field: os.path.abspath(changes[field]) for field in _PATH_FIELDS if changes.get(field)
+    }
     is_new = name not in ContextsFile.read().contexts
     save_context(name, changes)
-    _report(session, name, f"context {name} {'created' if is_new else 'changed'}")
+    _print_result(session, name, f"context {name} {'created' if is_new else 'changed'}")
 
 
 def save_context(name: str, changes: dict[str, Any]) -> None:
-    """Creates or changes a context. An empty value removes a field. Raises `BadInput`, `OSError`."""
+    """Creates or updates a context. An empty value removes the field. Raises `BadInput` or `OSError`."""
     file = ContextsFile.read()
     Context(**file.contexts.get(name, {}) | changes).addresses()
-    with _editing(file) as document:
+    with _edit_contexts_file(file) as document:
         if not file.contexts:
             document["default"] = name
         contexts = document.setdefault("contexts", tomlkit.table(is_super_table=True))
@@ -137,29 +147,29 @@ def save_context(name: str, changes: dict[str, Any]) -> None:
 
 
 @group.command("delete-context")
-@_name
+@_context_argument
 def delete_context(session: Session, name: str) -> None:
-    """Delete a context. Its certificates and keys stay.
+    """Delete a context. Its certificate and key files are not deleted.
 
     \b
     souverixctl config delete-context region-a
     """
     file = ContextsFile.read()
     file.fields_of(name)
-    with _editing(file) as document:
+    with _edit_contexts_file(file) as document:
         del document["contexts"][name]
         if file.default == name:
             del document["default"]
-    _report(session, name, f"context {name} deleted")
+    _print_result(session, name, f"context {name} deleted")
     if file.default == name:
         session.output.warn(
-            "it was the default: choose another one with `souverixctl config use-context`"
+            "you deleted the default context; select another with `souverixctl config use-context`"
         )
 
 
 @contextmanager
-def _editing(file: ContextsFile) -> Iterator[Any]:
-    """Yields the document of the file, and then writes it with its comments. Raises `OSError`."""
+def _edit_contexts_file(file: ContextsFile) -> Iterator[Any]:
+    """Yields the contexts file as an editable TOML document, then saves it, preserving comments. Raises `OSError`."""
     path = file.path.resolve()
     document = tomlkit.parse(path.read_text("utf-8") if path.exists() else "")
     is_private = not path.exists() or not path.stat().st_mode & stat.S_IROTH
@@ -168,7 +178,7 @@ def _editing(file: ContextsFile) -> Iterator[Any]:
     write_durably(path, tomlkit.dumps(document).encode(), private=is_private)
 
 
-def _report(session: Session, name: str, message: str) -> None:
+def _print_result(session: Session, name: str, message: str) -> None:
     if session.output.is_table:
         session.output.line(message)
     else:

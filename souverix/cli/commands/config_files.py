@@ -1,4 +1,7 @@
-"""Shows the configuration files that a node would get. The controller merges, and the templates are filled here."""
+"""`souverixctl get files`, which previews a node's configuration files.
+
+The controller merges the configuration, and the CLI renders the templates locally.
+"""
 
 from __future__ import annotations
 
@@ -30,21 +33,21 @@ from souverix.v1 import policy_pb2
 @click.argument("node")
 @option(
     "-f --file DIR",
-    "Declarations, as for `apply`. Show what they would change in the files.",
+    "Resource files, as for `apply`. Show how applying them would change the node's configuration files.",
     "path",
     type=options.FILE,
 )
 @option(
     "--payload FILE",
-    "The archive of a release, so that it is not downloaded. Repeatable.",
+    "Use this local release archive instead of downloading it. Repeatable.",
     "archives",
     multiple=True,
 )
 @listing.options(formats=())
 def get_files(session: Session, node: str, path: Path | None, archives: Sequence[str]) -> None:
-    """Show the configuration files that a node would get, with secrets hidden.
+    """Preview a node's rendered configuration files, with secrets redacted.
 
-    With -f, it shows a diff, and changes nothing. Exit code 9: a file would change.
+    With -f, print a diff without changing anything, and exit with code 9 if any file would change.
 
     \b
     souverixctl get files gw-1
@@ -55,35 +58,37 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
     for archive in archives:
         with Path(archive).open("rb") as file:
             releases[digest_of(archive)] = release_files(file, archive)
-    files, faults, _ = _files(session, request, releases)
+    files, errors, _ = _render_files(session, request, releases)
     if path is not None:
-        for fault in faults:
-            output.warn(f"without the change: {fault}")
+        for error in errors:
+            output.warn(f"the current configuration fails to render: {error}")
         _add_changes(session, request, path)
-        after, faults, unknown = _files(session, request, releases)
+        proposed_files, errors, unknown_components = _render_files(session, request, releases)
         diffs = {
-            name: _diff(name, files.get(name), after.get(name))
-            for name in sorted(files | after)
-            if name in after or name.partition("/")[0] not in unknown
+            name: _format_diff(name, files.get(name), proposed_files.get(name))
+            for name in sorted(files | proposed_files)
+            if name in proposed_files or name.partition("/")[0] not in unknown_components
         }
         files = {name: diff for name, diff in diffs.items() if diff}
-    if faults:
+    if errors:
         raise BadInput(
-            "; ".join(faults),
-            "correct the template or the values; until then, the node keeps its files",
+            "; ".join(errors),
+            "fix the template or its values; the node keeps its current files until rendering succeeds",
         )
     if not output.is_table:
         output.document({"diffs" if path else "files": files})
     elif not files:
         output.note(
-            "no known file would change" if path else "no templates are known for this node"
+            "no changes in the files that could be previewed"
+            if path
+            else "no templates found for this node"
         )
     else:
         for name, text in files.items():
             for line in (
                 (text if path else f"==> {name} <==\n{text}").removesuffix("\n").split("\n")
             ):
-                # A template's author must not control the terminal.
+                # Escape control characters, so that a template cannot inject terminal escape sequences.
                 click.echo(
                     "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in line)
                 )
@@ -100,71 +105,71 @@ def _add_changes(session: Session, request: policy_pb2.PreviewNodeRequest, path:
             request.spec.CopyFrom(after.spec)
             request.desired_state.CopyFrom(after.desired_state)
             if "domain" in change.values:
-                session.output.warn("the preview leaves out the node's move")
+                session.output.warn("the preview ignores the node's move to another domain")
         elif change.kind.field == "artifact":
-            session.output.warn(f"the preview leaves out {change.subject}")
+            session.output.warn(f"the preview ignores changes to {change.subject}")
 
 
-def _files(
+def _render_files(
     session: Session, request: policy_pb2.PreviewNodeRequest, releases: dict[str, ReleaseFiles]
 ) -> tuple[dict[str, str], list[str], set[str]]:
-    """Returns the texts by COMPONENT/PATH, why some are missing, and the components whose release is unknown.
+    """Renders a node's templates. Downloaded releases are cached in `releases`, keyed by payload digest.
 
-    It adds to `releases`, which are by digest.
+    Returns the file contents keyed by COMPONENT/PATH, the rendering errors, and the components with no known release.
     """
-    reply, files, faults, unknown = session.connection.call(request), {}, [], set()
-    for part in reply.components:
-        name = part.component
-        if part.version and not part.has_release:
-            unknown.add(name)
+    reply, files, errors, unknown_components = session.connection.call(request), {}, [], set()
+    for component in reply.components:
+        name = component.component
+        if component.version and not component.has_release:
+            unknown_components.add(name)
             session.output.warn(
-                f"{name} {part.version} has no artifact for this node, so its templates are unknown"
+                f"cannot preview the templates of {name} {component.version}: no artifact matches this node"
             )
-        if part.payload_digest not in releases:
-            releases[part.payload_digest] = _downloaded(
-                session, part.payload_digest, f"{name} {part.version}"
+        if component.payload_digest not in releases:
+            releases[component.payload_digest] = _download_release(
+                session, component.payload_digest, f"{name} {component.version}"
             )
-        release = releases[part.payload_digest]
+        release = releases[component.payload_digest]
         try:
-            of_policy, values = split_configuration(document_of(part.configuration))
+            policy_templates, values = split_configuration(document_of(component.configuration))
             templates = merged_templates(
-                release.templates, of_policy, release.manifest.policy_files or None
+                release.templates, policy_templates, release.manifest.policy_files or None
             )
-            rendered = render(templates, _hidden(values), reply.labels)
+            rendered = render(templates, _redact_secrets(values), reply.labels)
         except ValueError as error:
-            faults.append(f"{name}: {error}")
+            errors.append(f"{name}: {error}")
         else:
             files.update({f"{name}/{path}": text for path, text in rendered.files.items()})
-    return files, faults, unknown
+    return files, errors, unknown_components
 
 
-def _downloaded(session: Session, digest: str, release: str) -> ReleaseFiles:
+def _download_release(session: Session, digest: str, release: str) -> ReleaseFiles:
     with TemporaryFile() as file:
         try:
             download_to(session, digest, file)
         except Refused as refused:
             raise ClientError(
-                f"the archive of {release} cannot be downloaded: {refused.message}",
-                "ask the node's own controller, or give the archive with --payload",
+                f"failed to download the archive of {release}: {refused.message}",
+                "connect to the node's own controller, or pass a local copy with --payload",
             ) from refused
         file.seek(0)
         return release_files(file, release)
 
 
-def _hidden(value: Any) -> Any:
+def _redact_secrets(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _hidden(each) for name, each in value.items()}
+        return {name: _redact_secrets(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_hidden(each) for each in value]
+        return [_redact_secrets(item) for item in value]
     is_secret = isinstance(value, str) and value.startswith(PREFIX)
     return f"<secret {id_of(value)[:8]}>" if is_secret else value
 
 
-def _diff(name: str, before: str | None, after: str | None) -> str:
+def _format_diff(name: str, before: str | None, after: str | None) -> str:
     if before == after:
         return ""
     old, new = ([] if text is None else text.split("\n") for text in (before, after))
-    # The last line break begins no line. It is shown only if one side lacks it.
+    # Drop the empty item after a trailing newline, unless only one side ends with a newline.
     if not any(old[-1:] + new[-1:]) and (before or after):
         old, new = old[:-1], new[:-1]
     names = ["/dev/null" if text is None else name for text in (before, after)]

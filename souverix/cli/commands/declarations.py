@@ -1,4 +1,4 @@
-"""Reads and writes resources in the files of a directory (docs/how-to/manage-the-fleet-as-files.md)."""
+"""Converts between resources and declarative resource files (docs/how-to/manage-the-fleet-as-files.md)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from souverix.cli.documents import parse_into, placed, read_documents
 from souverix.cli.resources import COMPUTED, Resource
 from souverix.client.errors import BadInput, ClientError
 
-#: The kinds of resources in files, by the top-level key of their documents, in dependency order. Role bindings are
-#: last, because they can remove the caller's own role.
+#: The resource kinds that files can declare, keyed by top-level document key, in dependency order. Role bindings come
+#: last because they can remove the caller's own role.
 KINDS = {
     "domain": DOMAINS,
     "supplyPolicy": SUPPLY_POLICIES,
@@ -37,30 +37,30 @@ KINDS = {
     "binding": BINDINGS,
 }
 
-#: The kinds that every domain has exactly once. They cannot be created, listed, labeled or deleted.
+#: The kinds that exist exactly once per domain. They cannot be created, listed, labeled or deleted.
 SINGLETONS = (SUPPLY_POLICIES, ATTESTATION_POLICIES)
 
 #: The kinds whose document is the whole spec, so that removing a field from the file removes it from the fleet.
 POLICY_KINDS = (POLICIES, *SINGLETONS)
 
-#: The suffixes of the files that are read.
+#: Only files with these extensions are read from a directory.
 FILE_SUFFIXES = (".yaml", ".yml", ".json")
 
 
 @dataclass(frozen=True)
 class Declaration:
-    """One resource in a file."""
+    """A resource declared in a file."""
 
     kind: Resource
-    #: The resource, with the fields that the file mentions.
+    #: The resource, populated with only the fields that the file specifies.
     resource: Any
     #: The writable fields that the file replaces.
     mentioned: FieldMask
-    #: File and document, for messages.
+    #: The source file and document, for error messages.
     where: str
 
     def applied_to(self, current: Any) -> Any:
-        """Returns a copy of `current`, or a new resource if it is None, with the fields that the file mentions."""
+        """Returns a copy of `current` with the declared fields applied, or a new resource if `current` is None."""
         changed = self.kind.message(name=self.resource.name)
         if current is not None:
             changed.CopyFrom(current)
@@ -76,128 +76,145 @@ class Declaration:
 
 
 def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
-    """Reads the files below a path. Raises BadInput and FilesUnusable.
+    """Reads the resource files at or under `path`. Raises BadInput or FilesUnusable.
 
-    Returns the owner that they name (empty if none), and the resources in the order in which they can be created.
+    Returns the declared owner (empty if there is none) and the resources in creation order.
     """
     if not path.exists():
-        raise BadInput(f"{path} does not exist", "write it with: souverixctl export DIR")
+        raise BadInput(
+            f"{path} does not exist",
+            "check the path, or generate resource files with `souverixctl export DIR`",
+        )
     owners: dict[str, str] = {}
     declarations: dict[str, Declaration] = {}
-    for file in files_below(path):
-        for where, document in read_documents(str(file), _refuse_secret):
-            with placed(where):
+    for file in find_resource_files(path):
+        for location, document in read_documents(str(file), _reject_plaintext_secret):
+            with placed(location):
                 if set(document) == {"owner"}:
-                    owners[_owner(document["owner"])] = where
+                    owners[_parse_owner(document["owner"])] = location
                     continue
-                declared = declaration_in(document, where)
-                other = declarations.setdefault(declared.resource.name, declared)
-                if other is not declared:
+                declaration = parse_declaration(document, location)
+                existing = declarations.setdefault(declaration.resource.name, declaration)
+                if existing is not declaration:
                     raise BadInput(
-                        f"{declared.resource.name} is also in {other.where}", "remove one of them"
+                        f"{declaration.resource.name} is already declared in {existing.where}",
+                        "remove the duplicate declaration",
                     )
     if len(owners) > 1:
         raise BadInput(
-            f"the files name several owners: {', '.join(f'{o} ({w})' for o, w in owners.items())}",
-            "name one owner, or apply the directories of each owner separately",
+            f"the files declare multiple owners: {', '.join(f'{owner} ({owner_location})' for owner, owner_location in owners.items())}",
+            "declare a single owner, or apply each owner's directory separately",
         )
     if not declarations:
-        raise BadInput(f"{path} contains no resources", "write some with: souverixctl export DIR")
-    return next(iter(owners), ""), _in_order(declarations)
+        raise BadInput(
+            f"{path} contains no resources", "generate resource files with `souverixctl export DIR`"
+        )
+    return next(iter(owners), ""), _sort_by_dependency(declarations)
 
 
-def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
-    """Returns the file of a resource below the directory of an export, and its document. Raises ClientError."""
+def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
+    """Returns a resource's file path, relative to the export directory, and its document. Raises ClientError."""
     if kind is DOMAINS:
         path = Path(resource.id, "domain")
     else:
         path = Path(resource.domain, resource.name.removeprefix(f"domains/{resource.domain}/"))
     if path.is_absolute() or ".." in path.parts:
-        raise ClientError(f"the controller sent a name that is not valid: {resource.name}")
+        raise ClientError(f"the controller returned an invalid resource name: {resource.name}")
     unowned = kind.message()
     unowned.CopyFrom(resource)
-    if owner_of(unowned):
+    if get_owner(unowned):
         del unowned.spec.labels[OWNER_LABEL]
     content = {
-        # Maps have no order of their own.
+        # Protobuf maps are unordered, so sort the keys to keep exports stable.
         part: json.loads(json.dumps(value, sort_keys=True))
         for part, value in declared_fields(kind, unowned).items()
     }
-    key = next(key for key, each in KINDS.items() if each is kind)
+    key = next(key for key, candidate in KINDS.items() if candidate is kind)
     return path.with_suffix(".yaml"), {key: {"name": resource.name} | content}
 
 
-def owner_of(resource: Any) -> str:
+def get_owner(resource: Any) -> str:
     """Returns the owner of the files that declare a resource, or an empty string. `resource` may be None."""
     labels: Mapping[str, str] = getattr(resource.spec, "labels", {}) if resource else {}
     return labels.get(OWNER_LABEL, "")
 
 
 def declared_fields(kind: Resource, resource: Any) -> dict[str, Any]:
-    """Returns the fields of a resource that files contain, without those that controllers compute."""
-    return kind.declared_fields(resource, _parts(kind))
+    """Returns the resource fields that belong in a file, omitting fields computed by controllers."""
+    return kind.declared_fields(resource, _declarable_fields(kind))
 
 
-def _parts(kind: Resource) -> Sequence[str]:
-    """Returns the fields that files contain beside the name. The name of a node does not contain its domain."""
+def _declarable_fields(kind: Resource) -> Sequence[str]:
+    """Returns the top-level fields that a file can set. Nodes also have `domain`, which their names do not include."""
     return ("domain", *kind.writable) if kind is NODES else kind.writable
 
 
-def files_below(path: Path) -> Iterator[Path]:
-    """Yields the files to read, in a stable order. Hidden directories, such as .github, are left out."""
+def find_resource_files(path: Path) -> Iterator[Path]:
+    """Yields the resource files at or under `path` in a stable order, skipping hidden paths such as .github."""
     if path.is_file():
         yield path
     for file in sorted(path.rglob("*")):
-        hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
-        if file.suffix in FILE_SUFFIXES and not hidden:
+        is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
+        if file.suffix in FILE_SUFFIXES and not is_hidden:
             yield file
 
 
-def _refuse_secret(text: str, names: tuple[str, ...]) -> str:
+def _reject_plaintext_secret(text: str, names: tuple[str, ...]) -> str:
     raise BadInput(
-        f"{'.'.join(names)} is a secret in clear text, which does not belong into a repository",
+        f"{'.'.join(names)} is a plaintext secret, which must not be stored in a repository",
         "encrypt it with `souverixctl create secrets -f FILE`",
     )
 
 
-def _owner(name: Any) -> str:
+def _parse_owner(name: Any) -> str:
     if not isinstance(name, str) or not name:
-        raise BadInput("owner is no name", "write it like `owner: network-team`")
+        raise BadInput(
+            "owner must be a non-empty string", "use a value such as `owner: network-team`"
+        )
     return name
 
 
-def declaration_in(document: Mapping[str, Any], where: str) -> Declaration:
-    """Reads a resource in the form of `get … -o yaml`. Raises BadInput."""
+def parse_declaration(document: Mapping[str, Any], where: str) -> Declaration:
+    """Parses a resource document in the format printed by `get … -o yaml`. Raises BadInput."""
     field, content = next(iter(document.items()), ("", None))
     kind = KINDS.get(field)
     if len(document) != 1 or kind is None or not isinstance(content, dict):
         raise BadInput(
-            f"the document has the fields {', '.join(document) or 'none'}",
-            f"write one resource below one of these fields: {', '.join(KINDS)}",
+            "the document does not declare exactly one resource (top-level keys: "
+            f"{', '.join(document) or 'none'})",
+            f"put a single resource under one of these keys: {', '.join(KINDS)}",
         )
     resource = kind.message()
     parse_into(content, resource, field)
     with placed(f"{field}.name"):
         resource.name = options.full_name(kind.names, resource.name, kind.listed_by)
-    paths = ["spec"] if kind in POLICY_KINDS else _mentioned(content, kind.message.DESCRIPTOR)
-    mentioned = FieldMask(paths=[p for p in paths if p.partition(".")[0] in _parts(kind)])
+    paths = (
+        ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)
+    )
+    mentioned = FieldMask(
+        paths=[p for p in paths if p.partition(".")[0] in _declarable_fields(kind)]
+    )
     return Declaration(kind, resource, mentioned, where)
 
 
-def _mentioned(content: Mapping[str, Any], message: Any) -> Iterator[str]:
-    """Yields the paths of the fields that a document mentions. A list, a map or a configuration is one value."""
+def _iter_field_paths(content: Mapping[str, Any], message: Any) -> Iterator[str]:
+    """Yields the field paths that a document sets. Lists, maps and configurations are treated as single values."""
     for name, value in content.items():
-        field = next(each for each in message.fields if name in (each.name, each.json_name))
+        field = next(
+            candidate
+            for candidate in message.fields
+            if name in (candidate.name, candidate.json_name)
+        )
         message_type = field.message_type
         has_fields = message_type is not None and message_type.file.package != "google.protobuf"
         if value and has_fields and not field.is_repeated:
-            yield from (f"{field.name}.{path}" for path in _mentioned(value, message_type))
+            yield from (f"{field.name}.{path}" for path in _iter_field_paths(value, message_type))
         elif field.name != COMPUTED:
             yield field.name
 
 
-def _in_order(declarations: Mapping[str, Declaration]) -> list[Declaration]:
-    """Returns the resources in the order of their kinds, and domains below their parents. Raises BadInput."""
+def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declaration]:
+    """Sorts declarations by kind, with parent domains before their children. Raises BadInput for a cycle."""
     parents = {
         name: [f"domains/{declared.resource.spec.parent}"]
         for name, declared in declarations.items()
@@ -209,10 +226,12 @@ def _in_order(declarations: Mapping[str, Declaration]) -> list[Declaration]:
         ]
     except CycleError as error:
         locations = {declarations[name].where: name for name in error.args[1]}
-        text = ", ".join(f"{name} ({where})" for where, name in locations.items())
-        raise BadInput(f"domains are below each other: {text}") from error
+        cycle = ", ".join(f"{name} ({location})" for location, name in locations.items())
+        raise BadInput(f"the domain hierarchy contains a cycle: {cycle}") from error
     kinds = list(KINDS.values())
-    others = [each for each in declarations.values() if each.kind is not DOMAINS]
+    others = [
+        declaration for declaration in declarations.values() if declaration.kind is not DOMAINS
+    ]
     return [declarations[name] for name in domains] + sorted(
         others, key=lambda d: kinds.index(d.kind)
     )

@@ -1,4 +1,4 @@
-"""`doctor` and `support-bundle`: why this program does not reach a controller, or may not use it."""
+"""`souverixctl doctor` and `souverixctl support-bundle`, which diagnose connection and access problems."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from souverix.v1 import controller_pb2
 
 @click.command(cls=Verb)
 def doctor(session: Session) -> None:
-    """Find out why a controller cannot be used.
+    """Diagnose problems connecting to a controller.
 
-    It goes along the path to each address: name, route, proxy, TLS, clock, identity and role. It names the first thing
-    that is wrong, with its cure, and then fails. --timeout limits each step.
+    Checks name resolution, routing, proxy, TLS, clock, identity and roles for each server address. If a check fails,
+    prints the first problem with a suggested fix and exits with an error. --timeout applies to each check.
 
     \b
     souverixctl doctor
     souverixctl doctor --context region-a -o json
     """
-    findings = _examine(session.context)
+    findings = _run_checks(session.context)
     if session.output.is_table:
         click.echo(as_text(findings))
     else:
@@ -48,16 +48,17 @@ def doctor(session: Session) -> None:
 @click.command("support-bundle", cls=Verb)
 @out_option
 def support_bundle(session: Session, out: Path | None) -> None:
-    """Write a file for helpers, without secrets.
+    """Collect diagnostics into an archive, with secrets redacted.
 
-    It has your context, the result of `doctor`, the controller's status and links as far as you may see them, and
-    versions. Controllers and nodes have the same command, which adds their settings and logs.
+    The archive contains your context, the `doctor` results, version information, and the controller's status and links
+    if you have permission to read them. The controller and agent binaries have the same command, which also collects
+    their configuration and logs.
 
     \b
     souverixctl support-bundle --out support.tar.gz
     """
     context, redaction = session.context, Redaction()
-    findings = _examine(context)
+    findings = _run_checks(context)
     redaction.add_environment(os.environ)
     redaction.add_files(map(Path, filter(None, (context.token_file, context.tls_files()[1]))))
     settings = redaction.settings(Context, asdict(context))
@@ -69,18 +70,18 @@ def support_bundle(session: Session, out: Path | None) -> None:
             status["links"] = message_as_document(call(controller_pb2.ListPeersRequest()))
     except ClientError as error:
         status["error"] = error.message
-    written = write_bundle(out, redaction, settings=settings, status=status, findings=findings)
-    session.output.line(str(written))
+    bundle_path = write_bundle(out, redaction, settings=settings, status=status, findings=findings)
+    session.output.line(str(bundle_path))
 
 
-def _examine(context: Context) -> list[Finding]:
-    """Raises `BadInput` for an unusable context, which every command names with its cure."""
+def _run_checks(context: Context) -> list[Finding]:
+    """Runs the connection checks for a context. Raises `BadInput` if the context itself is invalid."""
     settings = Finding(Step.SETTINGS, Outcome.OK, f"server {context.server}")
-    return [settings, *walk(_destination(context), os.environ, context.timeout_s)]
+    return [settings, *walk(_build_destination(context), os.environ, context.timeout_s)]
 
 
-def _destination(context: Context) -> Destination:
-    """Raises `BadInput`."""
+def _build_destination(context: Context) -> Destination:
+    """Builds the target of the connection checks. Raises `BadInput` if the context is invalid."""
     addresses, tls = context.addresses(), None
     if context.credentials() is not None:
         chain, key, roots = (Path(f).read_bytes() if f else None for f in context.tls_files())
@@ -90,9 +91,9 @@ def _destination(context: Context) -> Destination:
         setting="the context (souverixctl config set-context), or in --server and --server-name",
         addresses=tuple(addresses),
         tls=tls,
-        renewal="sign in at your provider again"
+        renewal="sign in to your identity provider again"
         if context.token_file
-        else "get a new certificate: ask a fleet-admin for a token, and give it to `souverixctl auth join`",
+        else "get a new certificate: ask a fleet-admin for a join token and run `souverixctl auth join`",
         check_role=_check_role,
         metadata=context.metadata(),
     )
@@ -100,9 +101,16 @@ def _destination(context: Context) -> Destination:
 
 def _check_role(answer: Answer) -> Finding:
     if not answer.enforced:
-        return Finding(Step.ROLE, Outcome.OK, "this controller does not enforce roles")
+        return Finding(Step.ROLE, Outcome.OK, "RBAC is disabled on this controller")
     if not answer.grants:
-        cure = f"ask for one: souverixctl create role-binding DOMAIN --role ROLE --member {answer.principal}"
-        return Finding(Step.ROLE, Outcome.FAILED, f"{answer.principal} has no role here", cure)
-    roles = (f"{plain(enum_field_name(each, 'role'))} of {each.domain}" for each in answer.grants)
+        fix = (
+            "ask an administrator to run: souverixctl create role-binding DOMAIN --role ROLE --member "
+            f"{answer.principal}"
+        )
+        return Finding(
+            Step.ROLE, Outcome.FAILED, f"{answer.principal} has no roles on this controller", fix
+        )
+    roles = (
+        f"{plain(enum_field_name(grant, 'role'))} of {grant.domain}" for grant in answer.grants
+    )
     return Finding(Step.ROLE, Outcome.OK, ", ".join(roles))

@@ -17,7 +17,7 @@ from souverix.cli.commands.declarations import (
     SINGLETONS,
     Declaration,
     declared_fields,
-    owner_of,
+    get_owner,
 )
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
@@ -128,7 +128,7 @@ def plan(
         for each in progress.track(declared, description="comparing"):
             before = _fetch_current(session, each)
             after = each.applied_to(before)
-            if each.kind not in SINGLETONS and (new_owner := owner or owner_of(before)):
+            if each.kind not in SINGLETONS and (new_owner := owner or get_owner(before)):
                 after.spec.labels[OWNER_LABEL] = new_owner
             blocker = _blocker(each.where, before, after, owner, take_over)
             change = Change(each.kind, before, after, blocker)
@@ -146,7 +146,7 @@ def plan(
         changes += [
             Change(kind, resource, None)
             for resource in resources
-            if owner_of(resource) == owner and resource.name not in names
+            if get_owner(resource) == owner and resource.name not in names
         ]
     return changes
 
@@ -195,7 +195,7 @@ def _fetch_current(session: Session, declared: Declaration) -> Any:
 
 def _blocker(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
     """Returns why the files of this owner cannot make a change, or None if they can."""
-    present_owner = owner_of(before)
+    present_owner = get_owner(before)
     if present_owner not in ("", owner) and not take_over:
         return BadInput(
             f"{where}: it belongs to {present_owner}",

@@ -14,7 +14,12 @@ from typing import Any
 import click
 
 from souverix.cli import options
-from souverix.cli.commands.declarations import KINDS, Declaration, file_of, read_declarations
+from souverix.cli.commands.declarations import (
+    KINDS,
+    Declaration,
+    read_declarations,
+    serialize_resource,
+)
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import plan_lines
 from souverix.cli.commands.fleet_changes import Change, count_nodes, list_declared, plan
@@ -169,7 +174,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
         for resource in list_declared(
             session, kind, domain=domain, include_subtree=include_subtree
         ):
-            path, document = file_of(kind, resource)
+            path, document = serialize_resource(kind, resource)
             resource_domain = path.parts[0]
             # Lists of domains also contain the domains directly below.
             if domain and not include_subtree and resource_domain != domain:

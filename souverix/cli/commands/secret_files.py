@@ -9,7 +9,7 @@ from pathlib import Path
 import yaml
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.declarations import declaration_in, files_below
+from souverix.cli.commands.declarations import find_resource_files, parse_declaration
 from souverix.cli.documents import (
     Encrypt,
     names_in_configuration,
@@ -53,7 +53,7 @@ def encrypt(session: Session, path: Path, key_holder: str | None) -> None:
             return for_node(session, f"nodes/{name}")
         return for_domain(session, name, key_holder)
 
-    count = sum(_encrypt_file(file, encryption_for) for file in files_below(path))
+    count = sum(_encrypt_file(file, encryption_for) for file in find_resource_files(path))
     session.output.note(f"{counted(count, 'secret')} encrypted", "")
 
 
@@ -75,7 +75,7 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
                         f"{'.'.join(names)} is an alias of a secret, which is encrypted for one field",
                         "write the secret again there",
                     )
-                collection, name, *_ = declaration_in(document, where).resource.name.split("/")
+                collection, name, *_ = parse_declaration(document, where).resource.name.split("/")
                 encrypted[span] = encryption_for(collection, name)(
                     node.value, names_in_configuration(names)
                 )

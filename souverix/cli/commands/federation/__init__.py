@@ -1,1 +1,1 @@
-"""Commands about domains, controllers and their logs."""
+"""Commands for domains, controllers and event logs."""

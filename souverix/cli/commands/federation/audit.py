@@ -1,7 +1,7 @@
-"""The audit log: list, watch, export, verify.
+"""Commands that list, watch, export and verify the audit log.
 
-The controller verifies its own log. Exports are verified here, by `souverix.formats.bundle.audit`. If a verification
-finds an error, the run ends with its own exit code.
+The controller verifies its own log. Exported files are verified locally by `souverix.formats.bundle.audit`.
+Verification failures have dedicated exit codes.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
-from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
-from souverix.cli.commands.federation.peers import STREAM
+from souverix.cli.commands.federation.bundle import fetch_export, parse_public_key
+from souverix.cli.commands.federation.bundle_inspection import format_root_chain, to_integrity_error
+from souverix.cli.commands.federation.peers import STREAM_KEY_COLUMNS
 from souverix.cli.errors import Incomplete, NotFound, NotIntact
 from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
@@ -32,96 +32,100 @@ from souverix.settings.options import option
 from souverix.v1 import audit_pb2, controller_pb2
 
 
-def _action(entry: audit_pb2.AuditEntry) -> str:
-    """Returns the name of a method without its package. Other actions stay unchanged."""
+def _format_action(entry: audit_pb2.AuditEntry) -> str:
+    """Returns an entry's action, with the package prefix removed if the action is an RPC method name."""
     service_name, slash, method = entry.record.action.rpartition("/")
     return f"{service_name.rpartition('.')[2]}{slash}{method}"
 
 
-def _reason(entry: audit_pb2.AuditEntry) -> str:
+def _format_reason(entry: audit_pb2.AuditEntry) -> str:
     record = entry.record
-    more = f" (x{record.suppressed_count})" if record.suppressed_count > 1 else ""
+    repeat_suffix = f" (x{record.suppressed_count})" if record.suppressed_count > 1 else ""
     texts = dict.fromkeys(filter(None, (record.reason, record.justification, record.message)))
-    return f"{': '.join(texts)}{more}"
+    return f"{': '.join(texts)}{repeat_suffix}"
 
 
-def change_texts(entry: audit_pb2.AuditEntry) -> list[str]:
-    """Returns the changes of an entry, each as "field: old -> new", and says if some are cut."""
+def format_audit_changes(entry: audit_pb2.AuditEntry) -> list[str]:
+    """Formats an entry's changes as "field: old -> new" strings, adding a notice if the list was truncated."""
     texts = [
-        f"{each.resource} {each.field}".strip()
-        + f": {each.old_value or '(none)'} -> {each.new_value or '(none)'}"
-        for each in entry.record.changes
-        if each.field
+        f"{change.resource} {change.field}".strip()
+        + f": {change.old_value or '(none)'} -> {change.new_value or '(none)'}"
+        for change in entry.record.changes
+        if change.field
     ]
-    return [*texts, "(more changes are cut)"] if entry.record.changes_truncated else texts
+    return [*texts, "(further changes truncated)"] if entry.record.changes_truncated else texts
 
 
-def _way(entry: audit_pb2.AuditEntry) -> str:
-    way = (
+def _format_entry_origin(entry: audit_pb2.AuditEntry) -> str:
+    origin = (
         options.plain(enum_field_name(entry.record, "origin")) if entry.record.origin else "unknown"
     )
-    return f"{way.removeprefix('declared-')} (declared)" if way.startswith("declared-") else way
+    return (
+        f"{origin.removeprefix('declared-')} (declared)"
+        if origin.startswith("declared-")
+        else origin
+    )
 
 
 def _format_entry_time(entry: audit_pb2.AuditEntry) -> str:
-    """Always includes milliseconds, so that the table's layout does not depend on the time of an entry."""
+    """Formats an entry's time, always with milliseconds so that the column width is constant."""
     return entry.time.ToDatetime().isoformat(timespec="milliseconds") + "Z"
 
 
 COLUMNS: Columns = {
     "TIME": _format_entry_time,
-    "WHO": "record.principal",
-    "ACTION": lambda entry: entry.record.verb or _action(entry),
+    "PRINCIPAL": "record.principal",
+    "ACTION": lambda entry: entry.record.verb or _format_action(entry),
     **columns_of("record.resource", "record.outcome"),
-    "ORIGIN": _way,
-    Wide("METHOD"): _action,
-    Minor("FROM"): "record.source",
+    "ORIGIN": _format_entry_origin,
+    Wide("METHOD"): _format_action,
+    Minor("SOURCE"): "record.source",
     Minor("DOMAIN"): "domain",
-    Key("AT"): lambda entry: f"{entry.controller}:{entry.sequence}",
-    "REASON": _reason,
-    "CHANGES": lambda entry: "; ".join(change_texts(entry)),
+    Key("EVENT"): lambda entry: f"{entry.controller}:{entry.sequence}",
+    "REASON": _format_reason,
+    "CHANGES": lambda entry: "; ".join(format_audit_changes(entry)),
 }
 
 
-def _verdict(verdict: audit_pb2.StreamVerdict) -> str:
+def _format_verdict(verdict: audit_pb2.StreamVerdict) -> str:
     if verdict.intact:
         return "intact"
     return "incomplete" if verdict.HasField("gap") and not verdict.error else "faulty"
 
 
-UNAUDITED_WRITES: Columns = {
+UNAUDITED_WRITE_COLUMNS: Columns = {
     "TIME": lambda write: format_time(write.time),
-    "WHO": "principal",
+    "PRINCIPAL": "principal",
     "SUBJECT": "subject",
 }
-VERDICTS: Columns = {
-    "VERDICT": lambda verdict: coloured(_verdict(verdict)),
-    **STREAM,
+VERDICT_COLUMNS: Columns = {
+    "VERDICT": lambda verdict: coloured(_format_verdict(verdict)),
+    **STREAM_KEY_COLUMNS,
     "EVENTS": "events",
     "REMOVED": "removed_events",
     "CHECKPOINTS": "seals",
     "ERROR": "error",
 }
 
-_DESCRIPTIONS = {
+_PROOF_STATUS_LABELS = {
     ProofStatus.PROVED: "intact",
-    ProofStatus.VOID_AT_END: "void at end",
+    ProofStatus.VOID_AT_END: "tail invalidated",
     ProofStatus.INCOMPLETE: "incomplete",
     ProofStatus.UNPROVED: "unproved",
     ProofStatus.BROKEN: "faulty",
 }
 
 
-def _origin(report: StreamReport) -> str:
+def _format_stream_origin(report: StreamReport) -> str:
     return f"{report.stream.origin.controller}#{report.stream.origin.incarnation}"
 
 
 EXPORT_COLUMNS: Columns = {
-    "VERDICT": lambda report: coloured(_DESCRIPTIONS[report.status]),
+    "VERDICT": lambda report: coloured(_PROOF_STATUS_LABELS[report.status]),
     "DOMAIN": lambda report: report.stream.domain,
-    "ORIGIN": _origin,
+    "ORIGIN": _format_stream_origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
-    "PROVED": lambda report: f"1 to {report.proved}" if report.proved else "nothing",
+    "VERIFIED": lambda report: f"1 to {report.proved}" if report.proved else "nothing",
     "EVENTS": lambda report: str(report.events),
     "CHECKPOINTS": lambda report: str(report.seals),
     "REASON": lambda report: f"{report.reason}, {report.where}" if report.reason else "",
@@ -129,7 +133,8 @@ EXPORT_COLUMNS: Columns = {
 
 group = Verbs(
     "audit",
-    help="Export and verify the audit log.\n\nThe log is signed and hash-chained. `get audit` lists its entries.\n\n"
+    help="Export and verify the audit log.\n\n"
+    "The audit log is signed and hash-chained. Use `get audit` to list its entries.\n\n"
     "\b\n"
     "souverixctl get audit --by user:alice --limit 20\n"
     "souverixctl audit verify",
@@ -138,43 +143,43 @@ group = Verbs(
 
 @verbs.get.command("audit")
 @options.scope_options
-@option("--by NAME", "Only entries of this principal, such as alice or user:alice.", "principal")
+@option("--by NAME", "Filter by principal, such as alice or user:alice.", "principal")
 @option(
     "--resource NAME",
-    "Only entries about this resource, such as n1, north/radio or policy/north/radio.",
+    "Filter by resource, such as n1, north/radio or policy/north/radio.",
 )
 @option(
     "--action ACTION",
-    "Only entries with this action or method, such as quarantine or UpdatePolicy.",
+    "Filter by action or RPC method, such as quarantine or UpdatePolicy.",
 )
 @option(
     "--since TIME",
-    "Only entries from this time on: 2026-02-27, 2026-02-27T03:45Z, or a DURATION ago.",
+    "Show only entries at or after this time: 2026-02-27, 2026-02-27T03:45Z, or a relative duration "
+    "such as 2h.",
     "start_time",
     type=time_ago,
 )
-@option("--until TIME", "Only entries before this time.", "end_time", type=time_ago)
+@option("--until TIME", "Show only entries before this time.", "end_time", type=time_ago)
 @option(
     "--on DAY",
-    "Only entries of this day in UTC: a date, today, yesterday, or a weekday for the last one before today.",
+    "Show only entries from this day (UTC): a date, today, yesterday, or a weekday (its latest "
+    "occurrence before today).",
     "day",
     type=day_of,
 )
-@option(
-    "--outcome", "Only entries with this outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome)
-)
+@option("--outcome", "Filter by outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome))
 @option(
     "--reason-code CONSTANT",
-    "Only entries with this reason, such as UNCONFIRMED: writes in place of a master-of-record that could not be"
-    " reached.",
+    "Filter by reason code. For example, UNCONFIRMED selects writes made while the master-of-record "
+    "was unreachable.",
     "reason",
 )
 @listing.options(audit_pb2.ListAuditEntriesRequest)
 def get_audit(session: Session, **given: Any) -> None:
-    """List who did what, from which value to which, why, and by which way, newest first.
+    """List audit log entries, newest first.
 
-    A watch shows new entries as they are committed. After a broken connection, none is missing, but some may be
-    repeated.
+    Each entry shows the principal, action, origin, reason and changed values. With -w, new entries are printed as they
+    are committed. A watch never skips entries after reconnecting, but it may repeat some.
 
     \b
     souverixctl get audit --outcome denied --limit 20
@@ -184,45 +189,52 @@ def get_audit(session: Session, **given: Any) -> None:
     day = ""
     if given["day"]:
         if given["start_time"] or given["end_time"]:
-            raise BadInput("--on cannot be combined with --since or --until", "remove one of them")
+            raise BadInput("--on cannot be combined with --since or --until", "DROPHINT")
         given["start_time"], given["end_time"] = given["day"]
         day = f" on {given['start_time'].ToDatetime():%A, %Y-%m-%d} (UTC)"
-    empty_note = f"no audit entries match{day}; if there is a controller above, ask it too"
+    empty_note = (
+        f"no matching audit entries{day}; the parent controller, if there is one, may have more"
+    )
     request = audit_pb2.ListAuditEntriesRequest()
     if not send_list(session, request, given, COLUMNS, empty_note).entries:
         _check_spelling(session, request)
 
 
-def _check_spelling(session: Session, asked: audit_pb2.ListAuditEntriesRequest) -> None:
-    """Raises `NotFound` for a person or an action that no entry of the domains has. There is no other list of them."""
-    for field, column in (("principal", "WHO"), ("action", "ACTION")):
-        if not (value := getattr(asked, field)):
+def _check_spelling(session: Session, original_request: audit_pb2.ListAuditEntriesRequest) -> None:
+    """Raises `NotFound` if the requested principal or action never appears in the selected domains' audit log.
+
+    This catches typos. The audit log is the only available list of principals and actions.
+    """
+    for field, column in (("principal", "PRINCIPAL"), ("action", "ACTION")):
+        if not (value := getattr(original_request, field)):
             continue
         request = audit_pb2.ListAuditEntriesRequest(
-            domain=asked.domain, include_subtree=asked.include_subtree, **{field: value}
+            domain=original_request.domain,
+            include_subtree=original_request.include_subtree,
+            **{field: value},
         )
-        if request == asked or not session.connection.fetch_all(request, 1).entries:
+        if request == original_request or not session.connection.fetch_all(request, 1).entries:
             raise NotFound(
-                f"no entry of these domains, at any time, has the {field} {value!r}",
-                f"check the spelling against the column {column} of `souverixctl get audit`",
+                f"{field} {value!r} never appears in the audit log of the selected domains",
+                f"check the spelling against the {column} column of `souverixctl get audit`",
             )
 
 
 @group.command("export")
 @option(
     "--out FILE",
-    "The file to write. An existing file is not overwritten.",
+    "Output file. An existing file is not overwritten.",
     "path",
     required=True,
     type=FILE,
 )
 @options.reason_of_calls
 def export(session: Session, path: Path) -> None:
-    """Export the audit log to a file that can be verified offline. It covers the controller's domain and those below.
+    """Export the audit log to a file that can be verified offline.
 
-    The file also contains the events that prove who was allowed to write them: keys, grants, signed checkpoints and
-    the federation's bootstrap record. The controller signs the file. Everybody who has the public key of the root can
-    verify it.
+    The export covers the controller's domain and its subdomains. It includes the keys, grants, signed checkpoints and
+    federation bootstrap record that prove each writer was authorized. The controller signs the file, and anyone with
+    the root public key can verify it.
 
     \b
     souverixctl audit export --out audit.svxb
@@ -237,16 +249,24 @@ def export(session: Session, path: Path) -> None:
 
 @group.command("verify")
 @options.scope_options
-@option("--all-lanes", "Verify all streams that the controller holds, not only the audit lane.")
-@option("--file FILE", "Verify this export here, without a controller.", "path", type=FILE)
+@option(
+    "--all-lanes", "Verify all event streams stored on the controller, not just the audit streams."
+)
+@option(
+    "--file FILE",
+    "Verify this exported file locally, without contacting a controller.",
+    "path",
+    type=FILE,
+)
 @option(
     "--root-key KEY",
-    "With --file: public key of a root of the federation, 64 hexadecimal digits.",
-    type=read_public_key,
+    "A root public key of the federation (64 hexadecimal digits). Required with --file.",
+    type=parse_public_key,
 )
 @option(
     "--accept-gap ID",
-    "Do not fail because of this gap, which a known restore has left. It is still shown. Can be repeated.",
+    "Accept this gap from a known restore. The gap is still reported, but does not fail "
+    "verification. Repeatable.",
     "accepted_gaps",
     multiple=True,
 )
@@ -257,11 +277,12 @@ def verify(
     accepted_gaps: Collection[str],
     **given: Any,
 ) -> None:
-    """Verify the hash chains and signatures of the log, or of an export. The controller reads its log. With --file, the
-    export is read here.
+    """Verify the hash chains and signatures of the audit log.
 
-    Exit code 0: everything is intact, except for accepted gaps. 8: an error was found, or the verification did not
-    finish. 10: no error was found, but a restore has lost audit entries. 1: no stream matches, so nothing was verified.
+    By default, the controller verifies its own log. With --file, an exported file is verified locally.
+
+    The exit code is 0 if the log is intact apart from accepted gaps, 8 if verification failed or did not finish, 10 if
+    the only problem is that a restore lost audit entries, and 1 if no streams matched.
 
     \b
     souverixctl audit verify --all-lanes
@@ -270,13 +291,13 @@ def verify(
     if path is not None:
         if given["domain"] or given["all_lanes"] or not root_key:
             raise BadInput(
-                "--file needs --root-key, and cannot be combined with --domain or --all-lanes",
-                "add --root-key KEY, and remove --domain and --all-lanes",
+                "--file requires --root-key and cannot be combined with --domain or --all-lanes",
+                "DROPHINT",
             )
         _verify_file(session, path, root_key, accepted_gaps)
         return
     if root_key:
-        raise BadInput("--root-key works only with --file", "add --file FILE")
+        raise BadInput("--root-key requires --file", "DROPHINT")
     request = audit_pb2.VerifyAuditRequest()
     fill(request, given)
     verdicts: list[audit_pb2.StreamVerdict] = []
@@ -296,31 +317,38 @@ def verify(
                 summary = reply.summary
     _present_verdicts(session, verdicts, summary)
     if summary is None:
-        raise NotIntact("the verification ended without a summary", "run it again")
-    faulty = max(summary.corrupt_streams, sum(_verdict(each) == "faulty" for each in verdicts))
-    if faulty:
         raise NotIntact(
-            f"{faulty} of {counted(summary.streams, 'stream')} not intact",
-            "keep this log as evidence, and compare it with the same streams at the parent controller",
+            "verification did not finish: the controller closed the stream without sending a summary",
+            "DROPHINT",
         )
-    _check_gaps(session, [each.gap for each in verdicts if each.HasField("gap")], accepted_gaps)
+    corrupt_count = max(
+        summary.corrupt_streams, sum(_format_verdict(verdict) == "faulty" for verdict in verdicts)
+    )
+    if corrupt_count:
+        raise NotIntact(
+            f"{corrupt_count} of {counted(summary.streams, 'stream')} failed verification",
+            "preserve this log as evidence and compare it with the same streams on the parent controller",
+        )
+    _check_gaps(
+        session, [verdict.gap for verdict in verdicts if verdict.HasField("gap")], accepted_gaps
+    )
     if not summary.streams:
         raise ClientError(
-            "nothing was verified: no stream matches", "see `souverixctl get streams`"
+            "nothing was verified: no matching streams", "see `souverixctl get streams`"
         )
 
 
 def _check_gaps(
     session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted: Collection[str]
 ) -> None:
-    """Shows the writes in each gap. Raises `Incomplete` unless all gaps are accepted."""
+    """Prints the unaudited writes in each gap. Raises `Incomplete` unless every gap ID is in `accepted`."""
     if session.output.is_table:
         for gap in gaps:
             session.output.line(
                 f"gap {gap.id}: no audit entries for {counted(gap.write_count, 'write')} in {gap.domain},"
                 f" from {format_time(gap.start_time)} to {format_time(gap.end_time)}"
             )
-            show_table(session, UNAUDITED_WRITES, gap.writes, "no writes")
+            show_table(session, UNAUDITED_WRITE_COLUMNS, gap.writes, "no writes")
     if unaccepted := sorted({gap.id for gap in gaps}.difference(accepted)):
         flags = " ".join(f"--accept-gap {gap_id}" for gap_id in unaccepted)
         raise Incomplete(
@@ -335,85 +363,84 @@ def _present_verdicts(
     summary: audit_pb2.VerifySummary | None,
 ) -> None:
     if not session.output.is_table:
-        document: dict[str, object] = {"streams": [as_document(each) for each in verdicts]}
+        document: dict[str, object] = {"streams": [as_document(verdict) for verdict in verdicts]}
         if summary is not None:
             document["summary"] = as_document(summary)
         session.output.document(document)
         return
-    show_table(session, VERDICTS, verdicts, "no streams")
+    show_table(session, VERDICT_COLUMNS, verdicts, "no streams")
     if summary is not None:
         incomplete = (
             f", {summary.incomplete_streams} incomplete" if summary.incomplete_streams else ""
         )
         session.output.line(
-            f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')},"
-            f" {summary.corrupt_streams} faulty{incomplete}; head {summary.head_hash or '-'}"
+            f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')}, "
+            f"{summary.corrupt_streams} corrupt{incomplete}; head {summary.head_hash or '-'}"
         )
 
 
 def _verify_file(
     session: Session, path: Path, root_key: bytes, accepted_gaps: Collection[str]
 ) -> None:
-    """Verifies an export, and shows what it proves. Raises NotIntact and ClientError."""
+    """Verifies an exported audit file and prints the results. Raises NotIntact or ClientError."""
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
         try:
             report = verify_audit(file, root_key, lambda n: progress.advance(task, n))
         except BundleRefused as error:
-            raise not_intact(path, error) from error
+            raise to_integrity_error(path, error) from error
     if session.output.is_table:
-        _show(session, path, report)
+        _show_export_report(session, path, report)
     else:
-        session.output.document(_document(report))
-    fault = report.first_fault
-    if fault is not None:
-        stream = fault.stream
+        session.output.document(_report_to_document(report))
+    failure = report.first_fault
+    if failure is not None:
+        stream = failure.stream
         raise NotIntact(
-            f"{path}: {stream.lane.name.lower()} of {stream.domain} by {stream.origin.controller}: {fault.reason},"
-            f" {fault.where}",
-            "keep the file as evidence; export the log again, also at the parent controller, and compare",
+            f"{path}: the {stream.lane.name.lower()} stream of {stream.domain} written by "
+            f"{stream.origin.controller} failed verification: {failure.reason}, {failure.where}",
+            "preserve the file as evidence and compare it with new exports from this controller and "
+            "its parent",
         )
     _check_gaps(session, report.gaps, accepted_gaps)
-    if not any(each.stream.lane.name == "AUDIT" for each in report.streams):
+    if not any(stream_report.stream.lane.name == "AUDIT" for stream_report in report.streams):
         raise ClientError(
-            f"{path} contains no audit events", "export the log at another controller"
+            f"{path} contains no audit events", "export the audit log from another controller"
         )
 
 
-def _show(session: Session, path: Path, report: AuditReport) -> None:
+def _show_export_report(session: Session, path: Path, report: AuditReport) -> None:
     show_table(session, EXPORT_COLUMNS, report.streams, "no streams")
     session.output.line(
-        f"{path}: exported by {report.manifest.exporter} ({report.manifest.exporter_domain}) at"
-        f" {format_time(report.manifest.create_time)}, with the log that it held then"
+        f"{path}: exported by {report.manifest.exporter} ({report.manifest.exporter_domain}), "
+        f"covering its log as of {format_time(report.manifest.create_time)}"
     )
     if report.manifest.root_chain:
-        session.output.line(format_chain(report.manifest))
+        session.output.line(format_root_chain(report.manifest))
     if report.uncovered:
-        session.output.line(
-            f"not covered, because there are no audit events from: {', '.join(report.uncovered)}"
-        )
+        session.output.line(f"domains not covered (no audit events): {', '.join(report.uncovered)}")
 
 
-def _document(report: AuditReport) -> dict[str, object]:
+def _report_to_document(report: AuditReport) -> dict[str, object]:
     return {
         "exporter": report.manifest.exporter,
         "exporterDomain": report.manifest.exporter_domain,
         "createTime": report.manifest.create_time.ToJsonString(),
         "streams": [
             {
-                "domain": each.stream.domain,
-                "controller": each.stream.origin.controller,
-                "incarnation": each.stream.origin.incarnation,
-                "lane": each.stream.lane.name.lower(),
-                "status": each.status.value,
+                "domain": stream_report.stream.domain,
+                "controller": stream_report.stream.origin.controller,
+                "incarnation": stream_report.stream.origin.incarnation,
+                "lane": stream_report.stream.lane.name.lower(),
+                "status": stream_report.status.value,
                 "firstSequence": 1,
-                "provedSequence": each.proved,
-                "events": each.events,
-                "seals": each.seals,
-                "reason": each.reason,
-                "where": each.where,
+                "provedSequence": stream_report.proved,
+                "events": stream_report.events,
+                "seals": stream_report.seals,
+                "reason": stream_report.reason,
+                "where": stream_report.where,
             }
-            for each in report.streams
+            for stream_report in report.streams
         ],
         "gaps": [as_document(gap) for gap in report.gaps],
         "roots": root_keys(report.manifest.root_chain),

@@ -1,4 +1,4 @@
-"""Authority: shows and transfers the master-of-record of a domain, changes its autonomy and sync, and retires it."""
+"""Commands that show and transfer a domain's authority, change its autonomy and sync mode, and retire it."""
 
 from __future__ import annotations
 
@@ -26,33 +26,33 @@ from souverix.v1 import authority_pb2, domain_pb2
 POLL_INTERVAL_S = 0.5
 
 
-#: The flags of `Autonomy`, by their words.
-FLAGS = {
+#: Maps each --autonomy keyword to its `Autonomy` field.
+AUTONOMY_FLAGS = {
     "isolated": "can_operate_isolated",
     "policies": "can_modify_policies",
     "versions": "can_deploy_versions",
 }
 
 
-def autonomy(record: authority_pb2.AuthorityRecord) -> str:
-    """Lists what the domain's controller may decide while it is cut off."""
-    granted = [word for word, field in FLAGS.items() if getattr(record.autonomy, field)]
+def format_autonomy(record: authority_pb2.AuthorityRecord) -> str:
+    """Formats the autonomy flags, which determine the changes that a disconnected controller may make."""
+    granted = [word for word, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)]
     return ", ".join(granted) or "none"
 
 
-def read_autonomy(text: str) -> authority_pb2.Autonomy:
-    """Parses "full", "none", or some flags such as "isolated,policies". Raises BadInput."""
-    words = {"full": list(FLAGS), "none": []}.get(text, text.split(","))
-    if unknown := [word for word in words if word not in FLAGS]:
+def parse_autonomy(text: str) -> authority_pb2.Autonomy:
+    """Parses "full", "none", or a comma-separated list such as "isolated,policies". Raises BadInput."""
+    words = {"full": list(AUTONOMY_FLAGS), "none": []}.get(text, text.split(","))
+    if unknown := [word for word in words if word not in AUTONOMY_FLAGS]:
         raise BadInput(
-            f"{unknown[0]!r} is no flag of autonomy",
-            f"name full, none, or some of {','.join(FLAGS)}",
+            f"unknown autonomy flag {unknown[0]!r}",
+            f"use full, none, or any combination of {','.join(AUTONOMY_FLAGS)}",
         )
-    return authority_pb2.Autonomy(**{FLAGS[word]: True for word in words})
+    return authority_pb2.Autonomy(**{AUTONOMY_FLAGS[word]: True for word in words})
 
 
-def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
-    """Formats how a controller syncs: "periodic 15m"."""
+def format_sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
+    """Formats a sync strategy, for example "periodic 15m"."""
     mode = (enum_field_name(sync, "mode") or "CONTINUOUS").lower()
     interval = (
         f" {format_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
@@ -60,7 +60,7 @@ def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
     return mode + interval
 
 
-def _state(domain: domain_pb2.Domain) -> str:
+def _format_state(domain: domain_pb2.Domain) -> str:
     record = domain.authority.record
     state = f"being transferred to {record.next_master}" if record.next_master else "settled"
     return f"{state}, forced" if record.forced else state
@@ -72,11 +72,16 @@ COLUMNS: Columns = {
     "MASTER-OF-RECORD": "authority.record.master_of_record",
     Minor("TERM"): "authority.term_path",
     "CONTROLLER": "authority.record.controller",
-    "AUTONOMY": lambda domain: autonomy(domain.authority.record),
-    "SYNC": lambda domain: sync_strategy(domain.authority.record.sync),
-    "STATE": _state,
+    "AUTONOMY": lambda domain: format_autonomy(domain.authority.record),
+    "SYNC": lambda domain: format_sync_strategy(domain.authority.record.sync),
+    "STATE": _format_state,
 }
-CLAIMS = {"CONTROLLER": "controller", "CLAIM": "status", "TERM": "term_path", "SINCE": "time"}
+CLAIM_COLUMNS = {
+    "CONTROLLER": "controller",
+    "CLAIM": "status",
+    "TERM": "term_path",
+    "SINCE": "time",
+}
 
 
 @verbs.get.command(
@@ -90,11 +95,12 @@ CLAIMS = {"CONTROLLER": "controller", "CLAIM": "status", "TERM": "term_path", "S
 def get_authority(
     session: Session, target: str, domain: str | None, node_filter: str | None, **as_of: Any
 ) -> None:
-    """Show the authority record of a domain; without DOMAIN, those of all known domains.
+    """Show the authority record of a domain, or of all known domains if DOMAIN is omitted.
 
-    For one domain, it also lists every other controller that is, or may consider itself, the master-of-record:
-    rivals, the next master-of-record, and former masters-of-record that have not been heard from since. With a filter
-    of nodes, it lists the domains, from DOMAIN down, that contain such a node.
+    For a single domain, the output also lists other controllers that may consider themselves master-of-record:
+    controllers with conflicting claims, the target of a pending transfer, and former masters-of-record that have not
+    been heard from since they were replaced. With a node filter, the output lists the domains in DOMAIN's subtree that
+    contain a matching node.
 
     \b
     souverixctl get authority edge-zone-a1
@@ -102,55 +108,58 @@ def get_authority(
     """
     domain = projections.one_target(target, domain)
     if node_filter or not domain:
-        top = domain.removeprefix("domains/")
-        listed = fetch_domains(session, top, node_filter=node_filter, **as_of)
-        present_rows(session, listed, COLUMNS, listed.domains, "no domains")
+        root_domain = domain.removeprefix("domains/")
+        domain_list = fetch_domains(session, root_domain, node_filter=node_filter, **as_of)
+        present_rows(session, domain_list, COLUMNS, domain_list.domains, "no domains")
         return
     name = options.full_name("domains/*", domain)
     reply, domain_resource = DOMAINS.fetch(session, name, **as_of)
     present_rows(session, reply, COLUMNS, [domain_resource])
     if session.output.is_table and len(domain_resource.authority.claims) > 1:
         session.output.line()
-        show_table(session, CLAIMS, domain_resource.authority.claims)
+        show_table(session, CLAIM_COLUMNS, domain_resource.authority.claims)
 
 
 autonomy_and_sync_options = combined(
     option(
         "--autonomy FLAGS",
-        "What its controller may decide while it cannot reach its parent: full, none, or some of isolated (nodes and"
-        " domains), policies and versions, with commas. Replaces all flags.",
-        type=read_autonomy,
+        "Changes that the domain's controller may make while disconnected from its parent: full, "
+        "none, or a comma-separated list of isolated (nodes and domains), policies and versions. "
+        "Replaces the current flags.",
+        type=parse_autonomy,
     ),
     option(
         "--sync",
-        "When its controller connects to its parent. Replaces the whole strategy.",
+        "Sync mode, which determines when the domain's controller connects to its parent. Replaces "
+        "all current sync settings.",
         "sync__mode",
         type=options.EnumChoice(authority_pb2.SyncMode),
     ),
     option(
         "--sync-frequency DURATION",
-        "With --sync: the interval of periodic sessions, or how often another kind of sync is expected.",
+        "Interval between periodic syncs, or the expected interval in other sync modes. Requires --sync.",
         "sync__frequency",
         type=parse_duration,
     ),
     option(
         "--sync-batch-size EVENTS",
-        "With --sync: the most events under one signature. Default: 2000.",
+        "Maximum number of events per signed batch. Requires --sync. Default: 2000.",
         "sync__batch_size",
         type=click.IntRange(1, 2**32 - 1),
     ),
 )
 
 
-@verbs.set_.command("authority", short_help="Change the autonomy of a domain, or how it syncs.")
+@verbs.set_.command("authority", short_help="Change a domain's autonomy or sync mode.")
 @click.argument("domain", metavar="DOMAIN")
 @autonomy_and_sync_options
-@option("--reason TEXT", "The reason.")
+@option("--reason TEXT", "Reason for the change.")
 @options.change_options
 def set_authority(session: Session, domain: str, **given: Any) -> None:
-    """Change the autonomy of a domain's controller, or how it syncs. The master-of-record of the parent domain decides.
+    """Change the autonomy or sync mode of a domain's controller.
 
-    The controller follows as soon as it has received the change, without a restart.
+    Only the parent domain's master-of-record can commit this change. The controller applies it on receipt, without a
+    restart.
 
     \b
     souverixctl set authority edge-zone-a1 --autonomy isolated,policies
@@ -159,30 +168,38 @@ def set_authority(session: Session, domain: str, **given: Any) -> None:
     has_details = given["sync__frequency"] is not None or given["sync__batch_size"]
     if not given["sync__mode"] and (has_details or given["autonomy"] is None):
         raise BadInput(
-            "--sync is missing" if has_details else "nothing is to be changed",
-            "give --autonomy, or --sync with its details",
+            "--sync-frequency and --sync-batch-size require --sync"
+            if has_details
+            else "no changes specified",
+            "use --autonomy to change the autonomy, or --sync to change the sync mode",
         )
     request = domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=given.pop("autonomy"))
     reply = send(session, request, given)
     record = reply.domain.authority.record
-    done = f"{domain}: autonomy {autonomy(record)}; sync {sync_strategy(record.sync)}"
+    done = f"{domain}: autonomy {format_autonomy(record)}; sync {format_sync_strategy(record.sync)}"
     present_write(session, reply, done, reply.domain.authority.etag)
 
 
 @click.command("retire", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
-@option("--reason TEXT", "The reason. The site is told it, if it comes back.", required=True)
-@option("--subtree", "Retire the domains below it, too.", "include_subtree")
 @option(
-    "--force", "Retire it although its controller is linked, or it has nodes of another controller."
+    "--reason TEXT",
+    "Reason for retiring the domain. Shown to the site if it reconnects.",
+    required=True,
 )
-@option("-y --yes", "Do not ask. Without a terminal, this is required.")
+@option("--subtree", "Also retire all subdomains.", "include_subtree")
+@option(
+    "--force",
+    "Retire the domain even if its controller is connected or it contains nodes managed by another "
+    "controller.",
+)
+@option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
 @options.change_options
 def retire(session: Session, domain: str, **given: Any) -> None:
-    """Close a domain for good, with its nodes and all that it declares. This cannot be undone.
+    """Permanently retire a domain, including its nodes and resources. This cannot be undone.
 
-    It then counts nowhere, its controller and its certificates are refused, and its id is never used again. Its history
-    stays readable. The master-of-record of the parent domain decides.
+    A retired domain is excluded from all totals, its controller and certificates are rejected, and its ID cannot be
+    reused. Its history remains readable. Only the parent domain's master-of-record can commit this change.
 
     \b
     souverixctl federation retire edge-zone-a1 --reason "site closed"
@@ -197,36 +214,41 @@ def retire(session: Session, domain: str, **given: Any) -> None:
 
 
 def _confirm_retirement(name: str) -> None:
-    """Raises `click.Abort` if the answer is no, and `BadInput` if there is no terminal to ask on."""
+    """Prompts for confirmation. Raises `click.Abort` if the user declines, or `BadInput` without a terminal."""
     if not sys.stdin.isatty():
         raise BadInput(
-            f"retiring {name} cannot be undone, and there is no terminal to ask on; nothing was changed",
-            "add --yes to confirm it",
+            f"retiring {name} cannot be undone and requires confirmation, but stdin is not a "
+            "terminal; nothing was changed",
+            "add --yes to confirm",
         )
-    question = f"This retires {name} for good, with its nodes. What it has not sent yet stays there. Continue?"
+    question = (
+        f"This permanently retires {name} and its nodes. Data that the site has not sent yet will never "
+        "be synced. Continue?"
+    )
     click.confirm(question, abort=True, err=True)
 
 
 @click.command("transfer-authority", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
 @option("--to CONTROLLER", "The new master-of-record.", "to_controller", required=True)
-@option("--force", "Do not wait until the present master-of-record releases the domain.")
-@option("--reason TEXT", "The reason. Required with --force.")
+@option("--force", "Do not wait for the current master-of-record to release the domain.")
+@option("--reason TEXT", "Reason for the transfer. Required with --force.")
 @option("--wait", "Wait until the transfer is complete.")
 @options.wait_timeout_option("5m")
 @options.change_options
 def transfer(session: Session, domain: str, **given: Any) -> None:
-    """Transfer the authority over a domain. Ask the master-of-record of the parent domain; only this one may do it.
+    """Make another controller the master-of-record of a domain.
 
-    A planned transfer waits until the present master-of-record releases the domain. A forced transfer does not. Later
-    writes of the old master-of-record are then kept, but they lose to writes of the new term.
+    Run this command against the parent domain's master-of-record. A planned transfer waits for the current
+    master-of-record to release the domain, while a forced transfer takes effect immediately. After a forced transfer,
+    any further writes by the old master-of-record are retained, but writes from the new term take precedence.
 
     \b
     souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --wait --wait-timeout 1m
     souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --force --reason "site lost"
     """
     if given["force"] and not given["reason"]:
-        raise BadInput("--force needs a reason", 'give one, such as --reason "site lost"')
+        raise BadInput("--force requires --reason", "DROPHINT")
     reply = send(session, domain_pb2.TransferAuthorityRequest(domain=domain), given)
     record = reply.domain.authority.record
     if given["wait"] and record.next_master and not given["validate_only"]:
@@ -248,11 +270,13 @@ def _wait_for_transfer(session: Session, domain: str, timeout_s: float) -> domai
         _, current = DOMAINS.fetch(session, f"domains/{domain}")
         record = current.authority.record
         if not record.next_master:
-            settled: domain_pb2.Domain = current
-            return settled
+            transferred_domain: domain_pb2.Domain = current
+            return transferred_domain
         if time.monotonic() >= deadline_s:
             raise WaitedTooLong(
-                f"{record.master_of_record} has not released {domain} after {format_duration(timeout_s)}",
-                f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
+                f"timed out after {format_duration(timeout_s)} waiting for {record.master_of_record} "
+                f"to release {domain}",
+                f"the transfer is still pending; check it with `souverixctl get authority {domain}`, "
+                "or use --force to complete it immediately",
             )
         time.sleep(POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""The availability of nodes in a month, as a table and as a file."""
+"""`souverixctl get availability`, which reports node uptime as a table or CSV file."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.federation.bundle import new_file
+from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.output.output import as_document
 from souverix.cli.output.times import format_time, seconds_of, time_ago
 from souverix.cli.session import Session
@@ -22,8 +22,8 @@ from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import availability_pb2
 
-#: Columns of the file. Times are in seconds.
-FILE_COLUMNS = (
+#: The CSV columns. Durations are in seconds.
+CSV_COLUMNS = (
     "month", "domain", "node", "availability_percent", "up_s", "down_s", "unknown_s", "outages", "complete",
 )  # fmt: skip
 COLUMNS = ("DOMAIN", "NODES", "AVAILABILITY", "UP", "DOWN", "UNKNOWN", "OUTAGES")
@@ -31,7 +31,7 @@ COLUMNS = ("DOMAIN", "NODES", "AVAILABILITY", "UP", "DOWN", "UNKNOWN", "OUTAGES"
 
 @dataclass(slots=True)
 class AvailabilityTotals:
-    """The times of one node, or of all nodes of a domain, in seconds."""
+    """Total uptime, downtime and unknown time, in seconds, for one node or a whole domain."""
 
     nodes: int = 0
     up_s: float = 0.0
@@ -40,7 +40,7 @@ class AvailabilityTotals:
     outages: int = 0
 
     def add(self, node: availability_pb2.NodeAvailability) -> None:
-        """Adds the times of a node."""
+        """Adds a node's durations and outages to the totals."""
         self.nodes += 1
         self.up_s += seconds_of(node.up)
         self.down_s += seconds_of(node.down)
@@ -49,9 +49,9 @@ class AvailabilityTotals:
 
     @property
     def percent(self) -> str:
-        """The share of the known time in which the nodes were up; empty if no time is known."""
+        """Uptime as a percentage of uptime plus downtime, or an empty string if both are zero."""
         known_s = self.up_s + self.down_s
-        # Rounded down: 100 means that there was no outage.
+        # Round down, so that 100% always means no downtime.
         return f"{int(self.up_s / known_s * 100_000) / 1000:.3f}" if known_s else ""
 
 
@@ -60,19 +60,19 @@ class AvailabilityTotals:
 @projections.node_options()
 @option(
     "--since TIME",
-    "Start of the period, in place of --month: a time, or a DURATION ago.",
+    "Start of the period, as a timestamp or a relative duration such as 7d. Alternative to --month.",
     type=time_ago,
 )
-@option("--until TIME", "With --since: end of the period. Default: now.", type=time_ago)
-@option("--month YYYY-MM", "The month, in UTC. Default: the last one that is over.")
+@option("--until TIME", "End of the period. Requires --since. Default: now.", type=time_ago)
+@option("--month YYYY-MM", "Month to report on (UTC). Default: the previous month.")
 @option(
     "--out FILE",
-    "Also write the times of each node to this CSV file. An existing file is not overwritten.",
+    "Also write per-node results to this CSV file. An existing file is not overwritten.",
     "path",
     type=options.FILE,
 )
 @listing.options(of_nodes=True)
-def availability(
+def get_availability(
     session: Session,
     domain: str | None,
     include_subtree: bool,
@@ -82,20 +82,23 @@ def availability(
     month: str | None,
     path: Path | None,
 ) -> None:
-    """Show for how long the nodes of each domain were connected in a month, or in another period.
+    """Show node availability by domain for a month or a custom period.
 
-    The times are counted from the recorded changes of connectivity. A node is up while it is connected, or connects at
-    its usual intervals, and down while it is AUTONOMOUS or DISCONNECTED. Unknown time is counted separately, and is not
-    part of the availability: the node's controller could not be reached, or the log no longer reaches back.
+    Availability is calculated from recorded connectivity changes. A node is up while it is connected or connecting at
+    its usual intervals, and down while it is AUTONOMOUS or DISCONNECTED. Periods when the node's controller was
+    unreachable, or that predate the retained history, are reported as unknown and excluded from the percentage.
 
     \b
     souverixctl get availability
     souverixctl get availability --month 2026-11 --domain region-a --out november.csv
     """
     if (since and month) or (until and not since):
-        raise BadInput("the period is not clear", "give --month, --since, or --since and --until")
+        raise BadInput(
+            "invalid combination of --month, --since and --until",
+            "use either --month, or --since with an optional --until",
+        )
     projections.check_window(since, until)
-    start, end = (since, until) if since else _bounds(month)
+    start, end = (since, until) if since else _parse_month_range(month)
     request = availability_pb2.ReportAvailabilityRequest(
         domain=domain or "",
         include_subtree=include_subtree,
@@ -103,31 +106,33 @@ def availability(
         end_time=end,
         node_filter=node_filter,
     )
-    nodes, summary = _fetch(session, request)
+    nodes, summary = _fetch_report(session, request)
     if path is not None:
-        with new_file(path) as file:
+        with create_file_atomically(path) as file:
             text = io.TextIOWrapper(file, "utf-8", newline="", write_through=True)
-            rows = csv.writer(text)
-            rows.writerow(FILE_COLUMNS)
+            writer = csv.writer(text)
+            writer.writerow(CSV_COLUMNS)
             period = f"{start.ToJsonString()}/{summary.end_time.ToJsonString()}"
-            rows.writerows(_file_rows(period if since else f"{start.ToDatetime():%Y-%m}", nodes))
+            writer.writerows(
+                _iter_csv_rows(period if since else f"{start.ToDatetime():%Y-%m}", nodes)
+            )
             text.detach()
-    _present(session, nodes, summary)
+    _present_report(session, nodes, summary)
     if not (month or since):
         session.output.note(
-            f"this is {start.ToDatetime():%Y-%m}, the last month that is over; --month names another one"
+            f"showing {start.ToDatetime():%Y-%m}, the last complete month; use --month to select another"
         )
     if path is not None:
         session.output.note(f"{path}: {counted(len(nodes), 'node')}")
 
 
-def _fetch(
+def _fetch_report(
     session: Session, request: availability_pb2.ReportAvailabilityRequest
 ) -> tuple[list[availability_pb2.NodeAvailability], availability_pb2.AvailabilitySummary]:
-    """Returns the nodes, sorted by domain and id, and what the report covers."""
+    """Returns per-node availability, sorted by domain and node ID, and the report summary."""
     nodes: list[availability_pb2.NodeAvailability] = []
     with session.output.progress() as progress:
-        task = progress.add_task("reading the history of nodes", total=None)
+        task = progress.add_task("reading node history", total=None)
         for reply in session.connection.stream(request):
             if reply.HasField("node"):
                 nodes.append(reply.node)
@@ -137,45 +142,52 @@ def _fetch(
                     task, total=reported.nodes_total or None, completed=reported.nodes_done
                 )
             elif reply.HasField("summary"):
-                return sorted(nodes, key=lambda each: (each.domain, each.node)), reply.summary
-    raise ClientError("the report ended without a summary; it is not complete", "run it again")
+                return sorted(nodes, key=lambda node: (node.domain, node.node)), reply.summary
+    raise ClientError(
+        "the availability report is incomplete: the controller closed the stream without sending a summary",
+        "DROPHINT",
+    )
 
 
-def _bounds(month: str | None) -> tuple[Timestamp, Timestamp]:
-    """Returns the start of a month, and that of the next one. Raises BadInput."""
+def _parse_month_range(month: str | None) -> tuple[Timestamp, Timestamp]:
+    """Returns the start and exclusive end of a month, which defaults to the previous month. Raises BadInput."""
     now = datetime.now(UTC)
     try:
         start = datetime.strptime(month, "%Y-%m").replace(tzinfo=UTC) if month else None
     except ValueError as error:
-        raise BadInput(f"{month!r} is not a month", "write a month such as 2026-11") from error
+        raise BadInput(
+            f"invalid month {month!r}", "use the format YYYY-MM, such as 2026-11"
+        ) from error
     if start is None:
-        start = _first_of(now.year, now.month - 1)
+        start = _month_start(now.year, now.month - 1)
     elif start > now:
-        raise BadInput(f"{month} has not begun yet", "give an earlier month")
+        raise BadInput(f"month {month} is in the future", "DROPHINT")
     bounds = Timestamp(), Timestamp()
-    for bound, time in zip(bounds, (start, _first_of(start.year, start.month + 1)), strict=True):
+    for bound, time in zip(bounds, (start, _month_start(start.year, start.month + 1)), strict=True):
         bound.FromDatetime(time)
     return bounds
 
 
-def _first_of(year: int, month: int) -> datetime:
-    """Returns the first day of a month. Month 0 is the December before, month 13 the January after."""
+def _month_start(year: int, month: int) -> datetime:
+    """Returns the first day of a month. Month 0 is the previous December, and month 13 is the next January."""
     years, month = divmod(month - 1, 12)
     return datetime(year + years, month + 1, 1, tzinfo=UTC)
 
 
-def _file_rows(
+def _iter_csv_rows(
     month: str, nodes: Iterable[availability_pb2.NodeAvailability]
 ) -> Iterable[tuple[object, ...]]:
     for node in nodes:
         totals = AvailabilityTotals()
         totals.add(node)
-        times = (round(each, 3) for each in (totals.up_s, totals.down_s, totals.unknown_s))
+        times = (
+            round(duration_s, 3) for duration_s in (totals.up_s, totals.down_s, totals.unknown_s)
+        )
         complete = "no" if node.earlier_events_missing else "yes"
         yield month, node.domain, node.node, totals.percent, *times, node.outages, complete
 
 
-def _present(
+def _present_report(
     session: Session,
     nodes: Iterable[availability_pb2.NodeAvailability],
     summary: availability_pb2.AvailabilitySummary,
@@ -194,13 +206,13 @@ def _present(
             )
             for domain, totals in domains.items()
         ]
-        session.output.table(COLUMNS, rows, "no node was connected before the end of this period")
+        session.output.table(COLUMNS, rows, "no nodes had connected by the end of this period")
     else:
         session.output.document(
             {"nodes": list(map(as_document, nodes)), "summary": as_document(summary)}
         )
     if summary.incomplete_nodes:
         session.output.warn(
-            f"the log no longer reaches back to {format_time(summary.start_time)} for"
-            f" {counted(summary.incomplete_nodes, 'node')}; that time is counted as unknown"
+            f"the retained history of {counted(summary.incomplete_nodes, 'node')} starts after "
+            f"{format_time(summary.start_time)}; the missing time is counted as unknown"
         )

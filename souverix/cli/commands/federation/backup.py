@@ -1,6 +1,6 @@
-"""Backups of a controller: made by the controller, and written and verified here.
+"""`souverixctl backup`. The controller produces a backup, and the CLI saves and verifies it locally.
 
-A restore needs the controller's host, not a running controller: `souverix-controller restore`.
+Restores are done offline on the controller's host, with `souverix-controller restore`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,11 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name
+from souverix.cli.commands.federation.bundle import (
+    create_file_atomically,
+    files_argument,
+    validate_file_name,
+)
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE, reason_of_calls
 from souverix.cli.output.times import format_time
@@ -32,58 +36,65 @@ from souverix.v1 import backup_pb2
 
 group = Verbs(
     "backup",
-    help="Create and verify backups of a controller.\n\n"
-    "A backup is one file with all that a controller needs to start again on an empty host. "
-    "To restore one, run `souverix-controller restore` on the controller's host. For backups on a schedule, set"
-    " backup.directory in the controller's configuration.\n\n"
+    help='"Create and verify controller backups.\n\n'
+    '"\n\n'
     "\b\n"
     "Once, on another host than the controller:\n"
     "  souverixctl backup new-key backup-key.txt     # its public key: backup.encrypt_to of the controller\n"
     "Then:\n"
     "  souverixctl backup create --out /mnt/backups\n"
+    "  souverixctl backup verify /mnt/backups/* --key-file backup-key.txt"
+    "A backup is a single file with everything needed to restore a controller on a new host. "
+    "To restore it, run `souverix-controller restore` on that host. For scheduled backups, set"
+    " backup.directory in the controller configuration.\n\n"
+    "\b\n"
+    "Generate a key once, on a host other than the controller's:\n"
+    "  souverixctl backup new-key backup-key.txt     # prints the value for backup.encrypt_to\n"
+    "Then create and verify backups:\n"
+    "  souverixctl backup create --out /mnt/backups\n"
     "  souverixctl backup verify /mnt/backups/* --key-file backup-key.txt",
 )
 
-_file = click.argument("path", metavar="FILE", type=FILE)
-_key = option(
-    "--key-file FILE", "Private key of the backup, if it is encrypted.", "key_file", type=FILE
+_file_argument = click.argument("path", metavar="FILE", type=FILE)
+_key_file_option = option(
+    "--key-file FILE", "Private key for decrypting an encrypted backup.", "key_file", type=FILE
 )
 
 
-def _read_recipient(text: str) -> bytes:
+def _parse_recipient(text: str) -> bytes:
     """Parses a public key. Raises BadInput."""
     try:
         return keys.parse_recipient(text)
     except KeyUnreadable as error:
-        # The text is not shown: it may be a private key.
+        # Do not echo the value, in case the user passed a private key.
         raise BadInput(
-            "--encrypt-to is not a public key",
-            "give one that begins with age1, as `backup new-key` prints it",
+            "--encrypt-to is not a valid public key",
+            "use the key printed by `backup new-key`, which starts with age1",
         ) from error
 
 
 @group.command("create")
 @option(
     "--out PATH",
-    "File to write, or a directory, in which the file is named after the controller and the time.",
+    "Output file or directory. In a directory, the file is named after the controller and the current time.",
     "path",
     default=".",
     type=FILE,
 )
 @option(
     "--encrypt-to KEY",
-    "Encrypt it for this public key (age1…). Default: backup.encrypt_to of the controller.",
+    "Encrypt the backup to this public key (age1…). Default: the controller's backup.encrypt_to setting.",
     "recipient",
-    type=_read_recipient,
+    type=_parse_recipient,
 )
-@option("--without-payloads", "Leave out the payloads that were uploaded to the controller.")
+@option("--without-payloads", "Exclude payloads that were uploaded to the controller.")
 @reason_of_calls
 def create(session: Session, path: Path, recipient: bytes | None, without_payloads: bool) -> None:
-    """Back up the controller that you ask, while it works: event log, archive, blobs, payloads, configuration, keys,
-    certificates.
+    """Back up a running controller.
 
-    Private keys and passwords are included only if the backup is encrypted for the key in backup.encrypt_to of the
-    controller's configuration. Otherwise they are left out, and listed.
+    The backup contains the event log, archive, blobs, payloads, configuration, keys and certificates. Private keys and
+    passwords are included only if the backup is encrypted to the key in the controller's backup.encrypt_to setting.
+    Otherwise they are listed as omitted.
 
     \b
     souverixctl backup create
@@ -93,30 +104,35 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
         recipient_public_key=recipient or b"", without_payloads=without_payloads
     )
     replies = session.connection.stream(request)
-    first = next(replies, None)
-    if first is None or not first.HasField("backup"):
-        raise ClientError("the controller did not begin the backup", "try again")
-    backup = first.backup
+    first_reply = next(replies, None)
+    if first_reply is None or not first_reply.HasField("backup"):
+        raise ClientError("the controller did not start the backup", "DROPHINT")
+    backup = first_reply.backup
     if path.is_dir():
-        path /= plain_name(file_name(backup))
-    _write(session, replies, backup, path)
-    _show(session, path, backup)
-    key = " --key-file KEY" if backup.HasField("encryption") else ""
+        path /= validate_file_name(file_name(backup))
+    _save_backup(session, replies, backup, path)
+    _show_manifest(session, path, backup)
+    key_flag = " --key-file KEY" if backup.HasField("encryption") else ""
     session.output.note(
-        f"{decimal(path.stat().st_size)}; verify it: souverixctl backup verify {path}{key}"
+        f"wrote {decimal(path.stat().st_size)}; to verify the backup, run: souverixctl backup verify "
+        f"{path}{key_flag}"
     )
 
 
-def _write(
+def _save_backup(
     session: Session,
     replies: Iterator[backup_pb2.ExportBackupResponse],
     backup: backup_pb2.Backup,
     path: Path,
 ) -> None:
-    """Writes a backup. The file gets its name when it is complete. Raises BadInput, ClientError, NotIntact."""
+    """Saves a streamed backup atomically and checks its digest. Raises BadInput, ClientError or NotIntact."""
     hasher, is_complete = hashlib.sha256(), False
     with (
-        new_file(path, private=True, advice="move the file, or choose another --out") as file,
+        create_file_atomically(
+            path,
+            private=True,
+            advice="move the existing file, or choose a different path with --out",
+        ) as file,
         session.output.progress() as progress,
     ):
         task = progress.add_task(path.name, total=backup.estimated_bytes or None)
@@ -127,76 +143,83 @@ def _write(
             if reply.HasField("sha256"):
                 is_complete = True
                 if reply.sha256 != hasher.digest():
-                    raise NotIntact("the backup was changed on its way", "create it again")
+                    raise NotIntact(
+                        "the backup was corrupted in transit: checksum mismatch",
+                        "create a new backup",
+                    )
         if not is_complete:
-            raise ClientError("the controller ended the backup before it was complete", "try again")
+            raise ClientError(
+                "the controller closed the stream before the backup was complete", "DROPHINT"
+            )
 
 
-@group.command("inspect", short_help="Show what backups say about themselves. Works offline.")
-@FILES
-@_key
+@group.command("inspect", short_help="Show backup metadata. Works offline.")
+@files_argument
+@_key_file_option
 def inspect(session: Session, files: Sequence[Path], key_file: Path | None) -> None:
-    """Show what backups say about themselves: controller, time, content, and what is not in them.
+    """Show each backup's source controller, creation time, contents and omissions.
 
-    Nothing is verified.
+    This command does not verify the backups.
 
     \b
     souverixctl backup inspect /mnt/backups/global-control-r1-20270102T030405Z.tar
     """
     for path in files:
-        with _opened(path, key_file) as reader:
-            _show(session, path, reader.manifest)
+        with _open_backup(path, key_file) as reader:
+            _show_manifest(session, path, reader.manifest)
 
 
-@group.command("verify", short_help="Verify whole backups offline.")
-@FILES
-@_key
+@group.command("verify", short_help="Verify the integrity of backups. Works offline.")
+@files_argument
+@_key_file_option
 def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> None:
-    """Verify that backups are complete and undamaged, and that the key opens them. Exit code 8: one is not.
+    """Verify that backups are complete, intact and can be decrypted. Exits with code 8 if verification fails.
 
-    To test the restore itself, run `souverix-controller restore-drill`.
+    To test an actual restore, run `souverix-controller restore-drill`.
 
     \b
     souverixctl backup verify global-control-r1-20270102T030405Z.tar.age --key-file backup-key.txt
     """
     for path in files:
-        with _opened(path, key_file) as reader, session.output.progress() as progress:
+        with _open_backup(path, key_file) as reader, session.output.progress() as progress:
             task = progress.add_task(path.name, total=path.stat().st_size)
             for member in reader.members():
-                for piece in member.pieces:
-                    progress.advance(task, len(piece))
-        _show(session, path, reader.manifest)
+                for chunk in member.pieces:
+                    progress.advance(task, len(chunk))
+        _show_manifest(session, path, reader.manifest)
         session.output.note(f"{path} is intact")
 
 
-@group.command(
-    "decrypt", short_help="Write an encrypted backup as a plain tar archive. Works offline."
-)
-@_file
-@_key
+@group.command("decrypt", short_help="Decrypt a backup to a tar archive. Works offline.")
+@_file_argument
+@_key_file_option
 @option(
-    "--out FILE", "File to write. It will contain private keys.", "target", type=FILE, required=True
+    "--out FILE", "Output file. It will contain private keys.", "target", type=FILE, required=True
 )
 def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -> None:
-    """Write an encrypted backup as a plain tar archive, for example to take a single file from it.
+    """Decrypt a backup to a tar archive, for example to extract a single file.
 
-    `age --decrypt` does the same.
+    This is equivalent to `age --decrypt`.
 
     \b
     souverixctl backup decrypt global.tar.age --key-file backup-key.txt --out global.tar
     tar --extract --to-stdout --file global.tar files/configuration
     """
-    with _opened(path, key_file) as reader, new_file(target, private=True) as file:
+    with (
+        _open_backup(path, key_file) as reader,
+        create_file_atomically(target, private=True) as file,
+    ):
         file.writelines(reader.archive())
-    session.output.line(f"{target} is written")
+    session.output.line(f"wrote {target}")
 
 
 @group.command("new-key")
-@_file
+@_file_argument
 def new_key(session: Session, path: Path) -> None:
-    """Write a new private key for backups to FILE, and print its public key, for backup.encrypt_to of controllers.
+    """Generate a backup encryption key.
 
-    Do this on another host than the controller's, and keep a copy of the file: nobody can open the backups without it.
+    Writes the private key to FILE and prints the public key, for use in a controller's backup.encrypt_to setting. Run
+    this on a host other than the controller's, and keep a copy of FILE. Backups cannot be decrypted without it.
 
     \b
     souverixctl backup new-key /media/safe/backup-key.txt
@@ -204,11 +227,11 @@ def new_key(session: Session, path: Path) -> None:
     key = EncryptionKey.generate()
     write_file(path, keys.key_file(key), private=True, replace=False)
     session.output.line(keys.format_recipient(key.public_key().public_bytes_raw()))
-    session.output.note(f"the private key is in {path}")
+    session.output.note(f"private key written to {path}")
 
 
 @contextmanager
-def _opened(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
+def _open_backup(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
     """Opens a backup. Raises BadInput, NotIntact, KeyUnreadable and OSError."""
     key = keys.read_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
     with path.open("rb") as file:
@@ -216,31 +239,31 @@ def _opened(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
             yield BackupReader(file, key)
         except BackupEncrypted as error:
             raise BadInput(
-                f"{path} is encrypted", "give the private key with --key-file"
+                f"{path} is encrypted", "pass the private key with --key-file"
             ) from error
         except BackupRefused as error:
             raise NotIntact(f"{path}: {error}") from error
 
 
-def _show(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
-    """Prints what a backup holds."""
+def _show_manifest(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
+    """Prints a backup's manifest."""
     if not session.output.is_table:
         session.output.stream_message(backup)
         return
-    encrypted = "not encrypted"
+    encryption_status = "not encrypted"
     if backup.HasField("encryption"):
-        encrypted = f"encrypted for {backup.encryption.recipient}"
+        encryption_status = f"encrypted for {backup.encryption.recipient}"
         if not backup.encryption.recipient:
-            encrypted = "encrypted in a format that only the controller's release reads"
+            encryption_status = "encrypted in a format specific to the controller's version"
     session.output.line(str(path))
     session.output.line(
         f"  {backup.controller} ({backup.domain}), replica {backup.replica}, release {backup.release}"
     )
-    session.output.line(f"  made {format_time(backup.create_time)}, {encrypted}")
+    session.output.line(f"  created {format_time(backup.create_time)}, {encryption_status}")
     session.output.line(
-        f"  event log with {counted(backup.commits, 'commit')}, {counted(backup.blobs, 'piece')} of blobs,"
-        f" {counted(backup.payloads, 'payload')}"
+        f"  event log with {counted(backup.commits, 'commit')}, "
+        f"{counted(backup.blobs, 'blob chunk')}, {counted(backup.payloads, 'payload')}"
     )
     session.output.line(f"  files: {', '.join(backup.files) or 'none'}")
-    for each in backup.omissions:
-        session.output.line(f"  not in it: {each.subject} ({each.reason})")
+    for omission in backup.omissions:
+        session.output.line(f"  omitted: {omission.subject} ({omission.reason})")

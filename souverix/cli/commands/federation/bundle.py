@@ -1,7 +1,6 @@
-"""Bundles: sync by file, for controllers without a link.
+"""`souverixctl bundle export` and `import`, which sync air-gapped controllers by file.
 
-Each file gets its name only when it is complete. Offline inspection is in
-`souverix.cli.commands.federation.bundle_inspection`.
+Files are written atomically. The offline commands are in `souverix.cli.commands.federation.bundle_inspection`.
 """
 
 from __future__ import annotations
@@ -29,53 +28,60 @@ from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
 
-#: Bytes in one message to a controller. It accepts no larger messages.
-PIECE_BYTES = 1024 * 1024
+#: The largest upload chunk that a controller accepts.
+CHUNK_BYTES = 1024 * 1024
 
-INCOMPLETE = "the controller ended the export before it was complete"
+INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export was complete"
 
 #: Length of raw Ed25519 and X25519 public keys.
 KEY_BYTES = 32
 
-#: Reasons for which a controller rejects a bundle that was valid on an earlier trip.
+#: Rejection reasons for a bundle that used to be valid.
 OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
 
-FILES = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
+files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 
 group = Verbs(
     "bundle",
-    help="Sync by file with a controller that has no link.\n\n"
+    help='"Sync air-gapped controllers using bundle files.\n\n'
+    '"\n\n'
+    "\b\n"
+    "At the region:\n"
+    "  souverixctl bundle export --to edge-zone-b1 --out stick/\n"
+    "At the zone, then back:\n"
+    "  souverixctl bundle import stick/*.svxb\n"
+    "  souverixctl bundle export --to region-b --out stick/"
     "A bundle contains the events that its recipient has not acknowledged yet. You can import bundles twice, late or in"
     " any order: known events are skipped, and missing ones are reported. The next bundle in the other direction"
     " contains the acknowledgements. A bundle for a child also contains the payloads that its nodes need.\n\n"
     "\b\n"
     "At the region:\n"
     "  souverixctl bundle export --to edge-zone-b1 --out stick/\n"
-    "At the zone, then back:\n"
+    "At the zone, import the bundle and export a reply:\n"
     "  souverixctl bundle import stick/*.svxb\n"
     "  souverixctl bundle export --to region-b --out stick/",
 )
 
 
-def read_public_key(text: str) -> bytes:
-    """Parses a raw public key in hexadecimal digits. Raises BadInput."""
+def parse_public_key(text: str) -> bytes:
+    """Parses a hex-encoded raw public key. Raises BadInput."""
     with suppress(ValueError):
         raw = bytes.fromhex(text)
         if len(raw) == KEY_BYTES:
             return raw
     raise BadInput(
-        f"{text[:80]!r} is not a public key",
-        "write its 64 hexadecimal digits, as `souverix-controller keygen` and `bundle new-key` print them",
+        f"invalid public key {text[:80]!r}",
+        "use the 64 hexadecimal digits printed by `souverix-controller keygen` or `bundle new-key`",
     )
 
 
 @group.command("export")
 @option(
-    "--to CONTROLLER", "The recipient, by controller ID or domain ID.", "audience", required=True
+    "--to CONTROLLER", "Controller ID or domain ID of the recipient.", "audience", required=True
 )
 @option(
     "--out DIR",
-    "Directory for the files. It is created if necessary.",
+    "Output directory. Created if it does not exist.",
     "directory",
     default=".",
     type=FILE,
@@ -88,39 +94,40 @@ def read_public_key(text: str) -> bytes:
 )
 @option(
     "--valid-for DURATION",
-    "How long the bundle can be imported.",
+    "Time until the bundle expires.",
     "validity",
     type=parse_duration,
     default="30d",
 )
 @option(
     "--encrypt-to KEY",
-    "Encrypt the bundle for this public key of the recipient, as `bundle new-key` prints it.",
+    "Encrypt the bundle to the recipient's public key, as printed by `bundle new-key`.",
     "recipient_public_key",
-    type=read_public_key,
+    type=parse_public_key,
 )
-@option("--full", "Include everything, also what the recipient has acknowledged.")
+@option("--full", "Include all data, even if the recipient has already acknowledged it.")
 @option(
     "--with-payload DIGEST",
-    "Include this payload or image, too. Repeatable.",
+    "Also include this payload or image. Repeatable.",
     "payloads",
     multiple=True,
 )
 @option(
     "--without-payload DIGEST",
-    "Leave this payload or image out; `all` leaves out all that --with-payload does not name. Repeatable.",
+    "Exclude this payload or image. Use `all` to exclude every payload not listed with "
+    "--with-payload. Repeatable.",
     "without_payloads",
     multiple=True,
 )
 @reason_of_calls
 def export(session: Session, directory: Path, **given: Any) -> None:
-    """Create a bundle for the parent or a child of the controller that you ask.
+    """Export a bundle for this controller's parent or one of its children.
 
-    Each file gets its name only when it is complete. An existing file is not overwritten.
+    Files are written atomically, and existing files are not overwritten.
 
-    For a child, the bundle contains the payloads of all versions that are desired for its nodes, as far as the
-    controller can get them and the child does not have them. Of an image, these are the layers that are missing there,
-    for the platforms of these nodes. It also contains the advisories that the child needs.
+    A bundle for a child includes the payloads of its nodes' desired versions, if the child does not have them and this
+    controller can obtain them. For container images, only the missing layers for the nodes' platforms are included. The
+    bundle also includes the advisories that the child needs.
 
     \b
     souverixctl bundle export --to edge-zone-b1 --out stick/
@@ -137,14 +144,15 @@ def export(session: Session, directory: Path, **given: Any) -> None:
 def fetch_export(
     session: Session, request: controller_pb2.ExportBundleRequest, directory: Path, name: str = ""
 ) -> tuple[controller_pb2.ExportSummary, list[Path]]:
-    """Requests an export and writes its files. Raises Refused, BadInput and ClientError.
+    """Requests an export, saves its volumes, and returns the export summary and the file paths.
 
-    If `name` is given, the single file gets this name instead of the controller's proposal.
+    The volumes are saved in `directory` under the names suggested by the controller. For a single-volume export, `name`
+    overrides the suggested name. Raises Refused, BadInput or ClientError.
     """
     paths: list[Path] = []
     with session.output.progress() as progress:
         task = progress.add_task("selecting events", total=None)
-        copying = progress.add_task("copying payloads", visible=False)
+        payload_task = progress.add_task("copying payloads", visible=False)
         replies = session.connection.stream(request)
         for reply in replies:
             if reply.HasField("progress"):
@@ -154,47 +162,53 @@ def fetch_export(
                 )
                 size = reported.payload_bytes_total
                 progress.update(
-                    copying, completed=reported.payload_bytes, total=size, visible=size > 0
+                    payload_task, completed=reported.payload_bytes, total=size, visible=size > 0
                 )
             elif reply.HasField("volume"):
                 remaining_bytes, path = (
                     reply.volume.size,
-                    directory / (name or plain_name(reply.volume.suggested_name)),
+                    directory / (name or validate_file_name(reply.volume.suggested_name)),
                 )
-                with new_file(path) as file:
+                with create_file_atomically(path) as file:
                     task = progress.add_task(path.name, total=remaining_bytes)
                     while remaining_bytes and (part := next(replies, None)) is not None:
                         file.write(part.data)
                         remaining_bytes -= len(part.data)
                         progress.advance(task, len(part.data))
                     if remaining_bytes:
-                        raise ClientError(INCOMPLETE, "export again")
+                        raise ClientError(INCOMPLETE_EXPORT_MESSAGE, "DROPHINT")
                 paths.append(path)
             elif reply.HasField("summary"):
                 return reply.summary, paths
-    raise ClientError(INCOMPLETE, "export again")
+    raise ClientError(INCOMPLETE_EXPORT_MESSAGE, "DROPHINT")
 
 
-def plain_name(name: str) -> str:
-    """Returns the name that a controller proposes for a file. Raises ClientError if it leads to another directory."""
+def validate_file_name(name: str) -> str:
+    """Returns a file name suggested by the controller. Raises ClientError if it is empty, hidden or a path."""
     if not name or name != Path(name).name or name.startswith("."):
-        raise ClientError(f"the controller proposes {name!r}, which is not a plain file name")
+        raise ClientError(f"the controller suggested an unsafe file name: {name!r}")
     return name
 
 
 @contextmanager
-def new_file(
+def create_file_atomically(
     path: Path,
     *,
     replace: bool = False,
     private: bool = False,
-    advice: str = "move the file, or choose another --out",
+    advice: str = "move the existing file, or choose a different path with --out",
 ) -> Iterator[BinaryIO]:
-    """Opens a file that gets its name when the block ends. After an error, it is deleted. Raises BadInput and OSError.
+    """Yields a temporary file that is renamed to `path` on success and deleted on error.
 
-    With `private`, only its owner can read it.
+    Args:
+        path: The destination path.
+        replace: Whether to overwrite an existing file.
+        private: Whether to make the file readable only by its owner.
+        advice: The hint to show if the file already exists.
 
-    `advice` is shown if the file exists and must not be replaced.
+    Raises:
+        BadInput: If the file exists and `replace` is false.
+        OSError: If the file cannot be written.
     """
     if path.exists() and not replace:
         raise BadInput(f"{path} already exists", advice)
@@ -212,11 +226,11 @@ def new_file(
 
 
 def format_image(image: release_pb2.ImagePayloads, sizes: Mapping[str, int]) -> str:
-    """Describes how much of an image a bundle contains. `sizes` has its bytes, by payload."""
-    contained = [sizes[digest] for digest in image.payloads if digest in sizes]
+    """Describes how much of an image a bundle contains. `sizes` maps bundled payload digests to sizes in bytes."""
+    bundled_sizes = [sizes[digest] for digest in image.payloads if digest in sizes]
     return (
         f"image {image.release or image.digest} for {image.architecture}: "
-        f"{len(contained)} of its {len(image.payloads)} payloads, {decimal(sum(contained))}"
+        f"{len(bundled_sizes)} of its {len(image.payloads)} payloads, {decimal(sum(bundled_sizes))}"
     )
 
 
@@ -227,51 +241,55 @@ def _show_export(
         session.output.line(str(path))
     present_state = payload_pb2.PAYLOAD_STATE_PRESENT
     sizes = {
-        each.digest: each.size_bytes for each in summary.payloads if each.state == present_state
+        payload.digest: payload.size_bytes
+        for payload in summary.payloads
+        if payload.state == present_state
     }
     for image in summary.images:
         session.output.note(format_image(image, sizes))
-    in_images = {digest for image in summary.images for digest in image.payloads}
+    image_payloads = {digest for image in summary.images for digest in image.payloads}
     for payload in summary.payloads:
         if payload.digest not in sizes:
-            why = f" ({payload.reason})" if payload.reason else ""
+            reason_suffix = f" ({payload.reason})" if payload.reason else ""
             session.output.warn(
-                f"payload {payload.digest} is needed there, but is not here for that domain{why}: upload it to the "
-                "leader with --domain, or import its image there, and export again"
+                f"the recipient needs payload {payload.digest}, but this controller does not have it "
+                f"for that domain{reason_suffix}; upload it to the leader with --domain or import its image, "
+                "then export again"
             )
         elif payload.digest in summary.feed_packs:
             session.output.note(f"advisories {payload.digest}, {decimal(payload.size_bytes)}")
-        elif payload.digest not in in_images:
+        elif payload.digest not in image_payloads:
             session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
-    until = format_time(summary.expire_time)
+    expiry = format_time(summary.expire_time)
     session.output.note(
-        f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {until}"
+        f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {expiry}"
     )
 
 
 @group.command("import")
-@FILES
-@option("--dry-run", "Verify the bundles, but import nothing.", "check_only")
+@files_argument
+@option("--dry-run", "Verify the bundles without importing them.", "check_only")
 def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
-    """Import bundles into the controller that you ask, file by file.
+    """Import bundle files into the controller.
 
-    If a file is refused, nothing of it takes effect. You can give the files in any order: those that need something
-    from another one are imported after it.
+    A rejected file has no effect. You can list the files in any order, because a file that depends on another is
+    imported after it.
 
-    Files from earlier trips can stay in the directory. Bundles addressed to other controllers are skipped, unless none
-    is addressed to this one. An expired bundle is skipped if a newer one from the same exporter is given.
+    Files from earlier transfers can stay in the directory. Bundles addressed to other controllers are skipped, but at
+    least one must be addressed to this controller. An expired bundle is skipped if you also pass a newer bundle from
+    the same exporter.
 
     \b
     souverixctl bundle import stick/*.svxb
     """
     manifests = _skip_other_recipients(session, {path: _read_manifest(path) for path in files})
-    waiting = list(manifests)
-    outdated: list[Refused] = []
-    while waiting:
+    pending_paths = list(manifests)
+    outdated_errors: list[Refused] = []
+    while pending_paths:
         gaps = []
-        for path in waiting:
+        for path in pending_paths:
             try:
-                result = _import_one(session, path, check_only=check_only)
+                result = _import_file(session, path, check_only=check_only)
             except Refused as error:
                 if error.reason not in OUTDATED_REASONS:
                     raise
@@ -281,28 +299,31 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
                     )
                 else:
                     session.output.warn(f"{path.name}: not imported, {error.reason}")
-                    outdated.append(error)
+                    outdated_errors.append(error)
                 continue
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
                 gaps.append((path, result))
             else:
                 _show_import(session, path, result)
-        if len(gaps) == len(waiting):
+        if len(gaps) == len(pending_paths):
             for path, result in gaps:
                 _show_import(session, path, result)
             raise ClientError(
-                f"{len(gaps)} of the files need what none of them contains, such as {_missing(gaps[0][1])[0]}",
+                f"cannot import {counted(len(gaps), 'file')} because earlier data is missing, such as "
+                f"{_describe_missing_data(gaps[0][1])[0]}",
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
-        waiting = [path for path, _ in gaps]
+        pending_paths = [path for path, _ in gaps]
     # Raised last, so that one exporter's old file does not block the bundles of the others.
-    if outdated:
-        raise outdated[0]
+    if outdated_errors:
+        raise outdated_errors[0]
 
 
 def _read_manifest(path: Path) -> bundle_pb2.Manifest:
-    """Returns the unverified manifest. It is empty for a damaged file, which the controller rejects and audits."""
-    # Imported late: many commands load this module, and few need cryptography.
+    """Returns the unverified manifest, or an empty one for a corrupt file so that the controller audits the
+    rejection.
+    """
+    # Imported lazily, because many commands load this module and few need cryptography.
     from souverix.formats.bundle.reader import unverified_manifest
 
     with path.open("rb") as file, suppress(BundleRefused):
@@ -313,40 +334,44 @@ def _read_manifest(path: Path) -> bundle_pb2.Manifest:
 def _skip_other_recipients(
     session: Session, manifests: Mapping[Path, bundle_pb2.Manifest]
 ) -> Mapping[Path, bundle_pb2.Manifest]:
-    """Drops the bundles for other controllers. If none would remain, it keeps them all, so that the import fails."""
-    if len({each.audience for each in manifests.values()}) == 1:
+    """Filters out bundles for other controllers. If none would remain, returns them all so that the import fails."""
+    if len({manifest.audience for manifest in manifests.values()}) == 1:
         return manifests
     controller = session.connection.call(controller_pb2.GetStatusRequest()).controller
-    own = {path: each for path, each in manifests.items() if each.audience in (controller, "")}
-    if not own:
+    own_manifests = {
+        path: manifest
+        for path, manifest in manifests.items()
+        if manifest.audience in (controller, "")
+    }
+    if not own_manifests:
         return manifests
-    for path in sorted(manifests.keys() - own.keys()):
+    for path in sorted(manifests.keys() - own_manifests.keys()):
         session.output.note(f"{path.name}: skipped, addressed to {manifests[path].audience[:63]}")
-    return own
+    return own_manifests
 
 
 def _is_superseded(path: Path, manifests: Mapping[Path, bundle_pb2.Manifest]) -> bool:
-    """Tells whether there is a newer bundle from the same exporter, which repeats all unacknowledged events."""
+    """Returns whether a newer bundle from the same exporter, which repeats all unacknowledged events, is present."""
     old = manifests[path]
     return any(
-        each.exporter == old.exporter and each.create_time.seconds > old.create_time.seconds
-        for each in manifests.values()
+        manifest.exporter == old.exporter and manifest.create_time.seconds > old.create_time.seconds
+        for manifest in manifests.values()
     )
 
 
-def _import_one(session: Session, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
+def _import_file(session: Session, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
     with session.output.progress() as progress:
         size_bytes = path.stat().st_size
         task = progress.add_task(f"sending {path.name}", total=size_bytes)
 
-        def pieces() -> Iterator[controller_pb2.ImportBundleRequest]:
+        def iter_requests() -> Iterator[controller_pb2.ImportBundleRequest]:
             yield controller_pb2.ImportBundleRequest(size_bytes=size_bytes, check_only=check_only)
             with path.open("rb") as file:
-                while data := file.read(PIECE_BYTES):
+                while data := file.read(CHUNK_BYTES):
                     yield controller_pb2.ImportBundleRequest(data=data, check_only=check_only)
                     progress.update(task, completed=file.tell())
 
-        for reply in session.connection.stream(pieces):
+        for reply in session.connection.stream(iter_requests):
             if reply.HasField("result"):
                 return reply.result
             reported = reply.progress
@@ -354,7 +379,10 @@ def _import_one(session: Session, path: Path, *, check_only: bool) -> controller
             progress.update(
                 task, description=description, completed=reported.done, total=reported.total or None
             )
-    raise ClientError(f"the controller did not report the result for {path}", "import it again")
+    raise ClientError(
+        f"the controller did not report the import result for {path}",
+        "it is safe to import the file again",
+    )
 
 
 def _show_import(session: Session, path: Path, result: controller_pb2.ImportResult) -> None:
@@ -368,19 +396,19 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
     ]
     if result.rejected_batches:
         parts.append(
-            f"{counted(result.rejected_batches, 'batch')} refused: see `get unapplied-batches`"
+            f"{counted(result.rejected_batches, 'batch')} rejected: see `get unapplied-batches`"
         )
     if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
-        parts += [f"missing {each}" for each in _missing(result)]
+        parts += [f"missing {description}" for description in _describe_missing_data(result)]
     session.output.line(*parts)
     for payload in result.payloads:
-        amount = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} here"
+        amount = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} stored"
         kind = "advisories" if payload.digest in result.feed_packs else "payload"
         session.output.note(f"{kind} {payload.digest}: {amount}")
 
 
-def _missing(result: controller_pb2.ImportResult) -> list[str]:
-    """Describes what must be imported before a volume."""
+def _describe_missing_data(result: controller_pb2.ImportResult) -> list[str]:
+    """Describes the data that must be imported before this volume can be applied."""
     return [
         f"events {gap.first_sequence} to {gap.last_sequence} of {gap.stream.domain} by {gap.stream.controller}"
         for gap in result.missing

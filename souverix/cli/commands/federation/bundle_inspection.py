@@ -1,6 +1,6 @@
-"""Bundle files without a controller: inspect, verify, and create an encryption key.
+"""The offline bundle commands: `inspect`, `verify` and `new-key`.
 
-Only a controller can check whether a bundle fits its log.
+These cannot check whether a bundle is consistent with the recipient's event log, which requires a controller.
 """
 
 from __future__ import annotations
@@ -11,7 +11,12 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import FILES, format_image, group, read_public_key
+from souverix.cli.commands.federation.bundle import (
+    files_argument,
+    format_image,
+    group,
+    parse_public_key,
+)
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
@@ -35,41 +40,41 @@ from souverix.trust.keys import (
 from souverix.v1 import signing_key_pb2
 
 
-class _AnyKey:
-    """Accepts all signatures, to read a manifest without verification."""
+class _AcceptAllVerifier:
+    """A verifier that accepts every signature, for reading a manifest without verifying it."""
 
     def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
-        """Returns True."""
+        """Accepts `signature` without checking it against `message` or the controller's key."""
         return True
 
 
-@group.command("inspect", short_help="Show what bundles say about themselves. Works offline.")
-@FILES
+@group.command("inspect", short_help="Show bundle metadata. Works offline.")
+@files_argument
 @option(
     "--root-chain FILE",
-    "Write the chain of roots in the bundle to FILE, for trust.root_chain in configurations.",
+    "Write the bundle's root key chain to FILE, for use in the trust.root_chain setting.",
     "chain_file",
     type=FILE,
 )
 def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) -> None:
-    """Show what bundles say about themselves, without verification: the creator of a file can write anything.
+    """Show bundle metadata. The metadata is not verified and could be forged.
 
-    Only the signatures in the chain of roots are checked. To find out whether it belongs to this federation, use
+    Only the signatures within the root key chain are checked. To confirm that the chain belongs to your federation, use
     `pki root verify --root-key`.
 
     \b
     souverixctl bundle inspect stick/region-b-control-to-edge-zone-b1-control-812.svxb
     """
     if chain_file is not None and len(files) != 1:
-        raise BadInput("--root-chain works with a single bundle only", "give one FILE")
+        raise BadInput("--root-chain requires exactly one bundle file", "DROPHINT")
     for path in files:
         with path.open("rb") as file:
             try:
-                manifest = BundleReader(file, _AnyKey()).manifest
+                manifest = BundleReader(file, _AcceptAllVerifier()).manifest
             except BundleRefused as error:
-                raise not_intact(path, error) from error
+                raise to_integrity_error(path, error) from error
         if session.output.is_table:
             _show_manifest(session, path, manifest)
         else:
@@ -77,14 +82,15 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
         if chain_file is not None:
             if not manifest.root_chain:
                 raise BadInput(
-                    f"{path} contains no chain of roots", "configurations need no chain yet"
+                    f"{path} contains no root key chain",
+                    "leave trust.root_chain unset until the root key has been rotated",
                 )
             chain = signing_key_pb2.RootChain(successions=manifest.root_chain)
             write_file(chain_file, chain.SerializeToString(), private=False, replace=False)
 
 
-def not_intact(path: Path, error: BundleRefused) -> NotIntact:
-    """Converts the refusal of a file into the error that ends the run."""
+def to_integrity_error(path: Path, error: BundleRefused) -> NotIntact:
+    """Converts a bundle rejection into a `NotIntact` error."""
     return NotIntact(
         f"{path}: {error.reason.value}: {error}",
         "copy the file again from its source, or export again",
@@ -92,7 +98,7 @@ def not_intact(path: Path, error: BundleRefused) -> NotIntact:
 
 
 def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) -> None:
-    events = sum(segment.events for segment in manifest.segments)
+    event_count = sum(segment.events for segment in manifest.segments)
     session.output.line(f"{path}: not verified")
     session.output.line(
         f"  from {manifest.exporter} ({manifest.exporter_domain}) for {manifest.audience}"
@@ -101,16 +107,16 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
     session.output.line(
         f"  set {manifest.set_id}, volume {manifest.volume} of {manifest.volumes}, counter {manifest.counter}"
     )
-    created, until = format_time(manifest.create_time), format_time(manifest.expire_time)
-    session.output.line(f"  created {created}, can be imported until {until}")
-    encrypted = (
+    created, expiry = format_time(manifest.create_time), format_time(manifest.expire_time)
+    session.output.line(f"  created {created}, can be imported until {expiry}")
+    encryption_status = (
         f"encrypted to key {manifest.encryption.recipient_key_id}"
         if manifest.HasField("encryption")
         else "not encrypted"
     )
     session.output.line(
-        f"  {counted(events, 'event')} of {counted(len(manifest.ranges), 'stream')}"
-        f" in {counted(len(manifest.segments), 'segment')}, {encrypted}"
+        f"  {counted(event_count, 'event')} of {counted(len(manifest.ranges), 'stream')}"
+        f" in {counted(len(manifest.segments), 'segment')}, {encryption_status}"
     )
     for part in manifest.payloads:
         size = decimal(part.size_bytes)
@@ -122,67 +128,67 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
         if not sizes.keys().isdisjoint(image.payloads):
             session.output.line(f"  {format_image(image, sizes)}")
     if manifest.root_chain:
-        session.output.line(f"  {format_chain(manifest)}")
+        session.output.line(f"  {format_root_chain(manifest)}")
 
 
-def format_chain(manifest: bundle_pb2.Manifest) -> str:
-    """Describes the chain of roots in a manifest."""
+def format_root_chain(manifest: bundle_pb2.Manifest) -> str:
+    """Formats a manifest's root key chain."""
     first, *later = root_keys(manifest.root_chain)
-    return f"roots: {first} signed the bootstrap record, followed by {', '.join(later)}"
+    return f"root keys: {first} (signed the bootstrap record), succeeded by {', '.join(later)}"
 
 
-@group.command("verify", short_help="Verify bundles offline, with the exporter's key.")
-@FILES
+@group.command("verify", short_help="Verify bundles offline using the exporter's key.")
+@files_argument
 @option(
     "--exporter-key KEY",
-    "Public signing key of the exporter, 64 hexadecimal digits. A key from before a rotation also works.",
-    type=read_public_key,
+    "The exporter's public signing key (64 hexadecimal digits). A key from before a rotation also works.",
+    type=parse_public_key,
     required=True,
 )
 @option(
     "--key-file FILE",
-    "Private key of the recipient, if the bundle is encrypted.",
+    "The recipient's private key, for encrypted bundles.",
     type=FILE,
 )
 def verify(
     session: Session, files: Sequence[Path], exporter_key: bytes, key_file: Path | None
 ) -> None:
-    """Verify whole bundles: signature, hashes, declared ranges, the hash chains in the file, and the chain of roots.
+    """Verify each bundle's signature, hashes, declared event ranges, hash chains and root key chain.
 
-    Only a controller can check whether a bundle fits its log, or its key is revoked: `bundle import --dry-run`.
+    Only a controller can check that a bundle is consistent with its event log and that the signing key has not been
+    revoked. Use `bundle import --dry-run` for those checks.
 
     \b
     souverixctl bundle verify stick/region-b-control-to-edge-zone-b1-control-812.svxb --exporter-key 9f…
     """
-    private = read_encryption_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
+    private_key = read_encryption_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
     for path in files:
-        events = 0
+        event_count = 0
         with path.open("rb") as file:
             try:
                 reader = open_with_key(file, exporter_key)
-                for content in reader.contents(private):
-                    events += sum(len(run.events) for run in content.runs)
+                for content in reader.contents(private_key):
+                    event_count += sum(len(run.events) for run in content.runs)
             except BundleRefused as error:
-                raise not_intact(path, error) from error
-        session.output.line(f"{path}: valid, {counted(events, 'event')}")
+                raise to_integrity_error(path, error) from error
+        session.output.line(f"{path}: valid, {counted(event_count, 'event')}")
         if reader.manifest.root_chain:
-            session.output.line(f"  {format_chain(reader.manifest)}")
+            session.output.line(f"  {format_root_chain(reader.manifest)}")
 
 
-@group.command(
-    "new-key", short_help="Create the key with which bundles for a controller are encrypted."
-)
+@group.command("new-key", short_help="Generate a bundle encryption key for a controller.")
 @click.argument("file", type=FILE)
 def new_key(session: Session, file: Path) -> None:
-    """Write a new private key to FILE, for `trust.bundle_key` of the controller, and print its public key.
+    """Generate a bundle encryption key for a controller.
 
-    To encrypt bundles for this controller, export them with --encrypt-to and the public key.
+    Writes the private key to FILE, for use in the controller's `trust.bundle_key` setting, and prints the public key.
+    To encrypt bundles for this controller, pass the public key to `bundle export --encrypt-to`.
 
     \b
     souverixctl bundle new-key /etc/souverix/bundle.pem
     """
     key = EncryptionKey.generate()
     write_file(file, to_pem(key), private=True, replace=False)
-    public = key.public_key().public_bytes_raw()
-    session.output.line(public.hex())
-    session.output.note(f"key {recipient_key_id(public)}; the private key is in {file}")
+    public_key = key.public_key().public_bytes_raw()
+    session.output.line(public_key.hex())
+    session.output.note(f"key {recipient_key_id(public_key)}; private key written to {file}")

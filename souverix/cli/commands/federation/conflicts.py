@@ -1,4 +1,4 @@
-"""Conflicts: concurrent writes of the same key, and how to resolve them."""
+"""Commands that show and resolve conflicts, which are concurrent writes to the same key."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from souverix.settings.options import option
 from souverix.v1 import aspect_names, conflict_pb2
 
 
-def _winner(conflict: conflict_pb2.Conflict) -> str:
+def _format_winner(conflict: conflict_pb2.Conflict) -> str:
     if conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED:
         return "(superseded)"
-    winners = [f"{each.controller}:{each.sequence}" for each in conflict.values if each.winner]
+    winners = [f"{value.controller}:{value.sequence}" for value in conflict.values if value.winner]
     return "".join(winners[:1])
 
 
@@ -31,8 +31,8 @@ COLUMNS: Columns = {
     "CONFLICT": lambda conflict: conflict.name.removeprefix("conflicts/"),
     **columns_of("domain", "resource", "aspect"),
     Minor("VALUES"): lambda conflict: str(len(conflict.values)),
-    "WINNER": _winner,
-    "WHY": "win_reason",
+    "WINNER": _format_winner,
+    "REASON": "win_reason",
     "STATE": "state",
     Minor("RECORDED"): "record_time",
 }
@@ -48,13 +48,14 @@ CONFLICTS = Resource(
     example="51ab…",
     columns=COLUMNS,
     filters=(
-        option("--open", "Only unresolved conflicts.", "states", flag_value="OPEN"),
+        option("--open", "Show only unresolved conflicts.", "states", flag_value="OPEN"),
         options.as_of_option,
     ),
 )
 CONFLICTS.add_get(
-    "A conflict has concurrent writes of the same key. All values are kept, and the domain's conflict strategy decides"
-    " which whole value wins. The newest conflicts come first. A watch begins with the open ones.",
+    "A conflict occurs when the same key is written concurrently. All values are retained, and the "
+    "domain's conflict strategy picks one as the winner. Conflicts are listed newest first. A watch "
+    "starts with the open conflicts.",
     example="--open",
 )
 add_wait(CONFLICTS, "state=RESOLVED")
@@ -75,11 +76,15 @@ def describe_conflict(session: Session, name: str) -> None:
         return
     output.line()
     if comparison.base_retained:
-        rows = [(side.controller, *row) for side in comparison.sides for row in _rows(side.diff)]
-        rows += [("(current value)", *row) for row in _rows(comparison.current)]
+        rows = [
+            (side.controller, *row)
+            for side in comparison.sides
+            for row in _build_diff_rows(side.diff)
+        ]
+        rows += [("(current value)", *row) for row in _build_diff_rows(comparison.current)]
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
-        output.line(f"changes are unknown: {comparison.merge_blocker}")
+        output.line(f"cannot determine the changes: {comparison.merge_blocker}")
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
         resolution = comparison.resolution or "a later write superseded it"
         output.line(f"resolved: the winner above was provisional; {resolution}")
@@ -97,8 +102,8 @@ def describe_conflict(session: Session, name: str) -> None:
         output.note(f"to keep one value: {command} --winner CONTROLLER --sequence SEQUENCE")
 
 
-def _rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
-    rows = [(each.field, each.old_value, each.new_value) for each in diff.changes]
+def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
+    rows = [(change.field, change.old_value, change.new_value) for change in diff.changes]
     if diff.omitted_change_count:
         rows.append((f"({counted(diff.omitted_change_count, 'more change')})", "", ""))
     return rows
@@ -106,19 +111,20 @@ def _rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
 
 @verbs.set_.command("conflict")
 @CONFLICTS.argument
-@option("--keep-both", "Merge the changes of all sides. This fails if they overlap.")
+@option("--keep-both", "Merge the changes from all sides. Fails if they overlap.")
 @option("--winner CONTROLLER", "Controller that wrote the value to restore.", "controller")
 @option(
     "--sequence N",
-    "SEQUENCE of the value in `describe conflict`. Required if the controller wrote several of the values.",
+    "Sequence number of the value, as shown by `describe conflict`. Required if the controller wrote "
+    "more than one of the values.",
     type=click.IntRange(min=0),
 )
 @yes_option
 @options.change_options
-def resolve(session: Session, keep_both: bool, **given: Any) -> None:
-    """Resolve a conflict: keep the changes of all sides, or restore one whole value.
+def resolve_conflict(session: Session, keep_both: bool, **given: Any) -> None:
+    """Resolve a conflict by merging the changes or choosing one value.
 
-    This fails with exit code 4 if the value was written since the conflict was recorded.
+    Exits with code 4 if the value has been written again since the conflict was recorded.
 
     \b
     souverixctl set conflict 51ab… --keep-both
@@ -126,8 +132,8 @@ def resolve(session: Session, keep_both: bool, **given: Any) -> None:
     """
     if keep_both == bool(given["controller"]) or (keep_both and given["sequence"] is not None):
         raise BadInput(
-            "choose one way to resolve the conflict",
-            "give either --keep-both, or --winner with an optional --sequence",
+            "exactly one resolution method is required",
+            "use either --keep-both, or --winner with an optional --sequence",
         )
     _, conflict = CONFLICTS.fetch(session, given["name"])
     if _can_change_many_nodes(conflict):
@@ -135,7 +141,7 @@ def resolve(session: Session, keep_both: bool, **given: Any) -> None:
     if keep_both:
         merge = send(session, conflict_pb2.MergeConflictRequest(), given)
         if session.output.is_table:
-            session.output.table(DIFF_HEADERS, _rows(merge.merged), "")
+            session.output.table(DIFF_HEADERS, _build_diff_rows(merge.merged), "")
         present_write(session, merge, f"conflict resolved: changes merged in {conflict.resource}")
         return
     reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
@@ -146,7 +152,7 @@ def resolve(session: Session, keep_both: bool, **given: Any) -> None:
 
 
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:
-    """Tells whether it is about a policy, a rollout or the spec of a domain, which apply to a whole subtree."""
+    """Returns whether the conflict is in a policy, rollout or domain spec, all of which apply to a whole subtree."""
     path = conflict.resource.removeprefix(f"domains/{conflict.domain}/")
     return (
         path.startswith(("policies/", "rollouts/")) or conflict.aspect == aspect_names.DOMAIN_SPEC

@@ -21,11 +21,11 @@ def format_lease(controller: Controller | GetStatusResponse) -> str:
     return "file lock" if controller.log_kind == "sqlite" else _UNKNOWN
 
 
-def _domains(controller: Controller) -> str:
+def _format_domains(controller: Controller) -> str:
     return ",".join(controller.master_of_record_domains) or ("" if controller.level else _UNKNOWN)
 
 
-def _sync_lag(controller: Controller) -> str:
+def _format_sync_lag(controller: Controller) -> str:
     if controller.HasField("sync_lag"):
         return format_whole_duration(controller.sync_lag.seconds)
     return "(self)" if controller.current else _UNKNOWN
@@ -37,8 +37,8 @@ COLUMNS: Columns = {
     "LOG": lambda controller: controller.log_kind or _UNKNOWN,
     "LEADER": lambda controller: controller.leader or _UNKNOWN,
     "LEASE": format_lease,
-    "SYNC LAG": _sync_lag,
-    Abridged("MASTER-OF-RECORD FOR"): _domains,
+    "SYNC LAG": _format_sync_lag,
+    Abridged("MASTER-OF-RECORD FOR"): _format_domains,
     Wide("DOMAIN"): "domain",
 }
 
@@ -48,8 +48,8 @@ COLUMNS: Columns = {
 def list_controllers(session: Session, **given: Any) -> None:
     """List controllers with their level, log backend, leader, lease, sync lag and master-of-record domains.
 
-    The list is the view of the controller that you ask, marked "(self)". LOG, LEADER and LEASE are known for that
-    controller, and for its parent and children while they are connected.
+    The list reflects the view of the controller that you are connected to, which is marked "(self)". LOG, LEADER and
+    LEASE are available only for that controller and its currently connected parent and children.
 
     \b
     souverixctl get controllers

@@ -1,4 +1,4 @@
-"""Domains. The commands for their authority are in `authority`."""
+"""Commands that manage domains. The domain authority commands are in `authority`."""
 
 from __future__ import annotations
 
@@ -23,69 +23,77 @@ from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
 
-#: When nodes are quarantined without a request.
+#: The options that configure automatic quarantine.
 _quarantine_options = combined(
     option(
         "--quarantine-drift-score SCORE",
-        "Quarantine nodes with at least this drift score. 0: never. A domain with own quarantine rules inherits none.",
+        "Quarantine nodes whose drift score reaches this value; 0 disables the rule. A domain that "
+        "sets any quarantine rule does not inherit the others.",
         "quarantine__drift_score",
         type=click.IntRange(0, 2**32 - 1),
     ),
     option(
         "--quarantine-drift-after DURATION",
-        "How long the score must last. Default: 1h.",
+        "How long a node must stay at or above the drift score before it is quarantined. Default: 1h.",
         "quarantine__drift_after",
         type=parse_duration,
     ),
     option(
         "--quarantine-failed-after DURATION",
-        "Quarantine nodes that report the health FAILED for this time. Default: never.",
+        "Quarantine nodes whose health has been FAILED for this long. Default: never.",
         "quarantine__failed_after",
         type=parse_duration,
     ),
 )
 
 
-#: The word before the reason of a freeze that allows local emergencies.
+#: The keyword, placed before the reason, that lets subdomain operators override a freeze in an emergency.
 _LOCAL_EMERGENCIES = "+local-emergencies"
 
 
-def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
+def parse_freeze(text: str) -> domain_pb2.ChangeFreeze:
     """Parses a freeze such as "2026-12-20/2027-01-02 holidays". Raises BadInput."""
     times, _, reason = text.strip().partition(" ")
-    begin, slash, end = times.partition("/")
+    start, slash, end = times.partition("/")
     allows_emergencies = reason.partition(" ")[0] == _LOCAL_EMERGENCIES
     if allows_emergencies:
         reason = reason.partition(" ")[2]
     if not slash or not reason:
-        raise BadInput(f"{text!r} is no freeze", "write it like '2026-12-20/2027-01-02 holidays'")
-    # Otherwise a typo would be noticed only in the emergency, when the site may be cut off.
+        raise BadInput(
+            f"invalid freeze {text!r}",
+            "use 'START/END REASON', such as '2026-12-20/2027-01-02 holidays'",
+        )
+    # Reject typos now. Otherwise they would surface during an emergency, when the site may be disconnected.
     if reason.startswith("+") or _LOCAL_EMERGENCIES in reason:
         raise BadInput(
-            f"the only option of a freeze is {_LOCAL_EMERGENCIES}, before the reason: {text!r}",
-            f"write it like '2026-12-20/2027-01-02 {_LOCAL_EMERGENCIES} holidays'",
+            f"invalid freeze {text!r}: the only supported modifier is {_LOCAL_EMERGENCIES}, which "
+            "must precede the reason",
+            f"use a value such as '2026-12-20/2027-01-02 {_LOCAL_EMERGENCIES} holidays'",
         )
     return domain_pb2.ChangeFreeze(
-        start_time=parse_time(begin),
+        start_time=parse_time(start),
         end_time=parse_time(end),
         reason=reason,
         allows_local_emergencies=allows_emergencies,
     )
 
 
-def read_child_limit(text: str) -> child_limit_pb2.ChildLimit:
+def parse_child_limit(text: str) -> child_limit_pb2.ChildLimit:
     """Parses a limit such as "edge-zone-a1 events=1000000 bytes=2GiB blobs=1GiB". Raises BadInput."""
     child, *limits = text.split()
     limit = child_limit_pb2.ChildLimit(domain="" if child == "*" else child)
-    for each in limits:
-        name, _, size = each.partition("=")
+    for assignment in limits:
+        name, _, size = assignment.partition("=")
         if name not in _CHILD_LIMITS:
             raise BadInput(
-                f"{each!r} is no limit for a child", f"name one of {', '.join(_CHILD_LIMITS)}"
+                f"unknown child limit {assignment!r}", f"use one of: {', '.join(_CHILD_LIMITS)}"
             )
         setattr(limit, _CHILD_LIMITS[name], parse_size(size))
     if not limits:
-        raise BadInput(f"{text!r} limits nothing", f"write it like '{child} events=1000000'")
+        raise BadInput(
+            f"child limit {text!r} does not specify any limits",
+            f"use a value such as '{child} events=1000000'",
+        )
     return limit
 
 
@@ -96,27 +104,32 @@ _CHILD_LIMITS = {
 }
 
 
-def _each(read: Callable[[str], Any]) -> Callable[[Any, Any, Sequence[str]], Sequence[Any]]:
-    """Returns the callback of a repeatable option whose value "none" removes all values."""
+def _make_list_callback(
+    parse: Callable[[str], Any],
+) -> Callable[[Any, Any, Sequence[str]], Sequence[Any]]:
+    """Returns a click callback that parses each value of a repeatable option. The value "none" clears the field."""
 
-    def read_all(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> Any:
+    def parse_all(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> Any:
         # An empty list clears the field. An empty tuple means that the option was not given.
-        return [] if tuple(texts) in (("none",), ("",)) else tuple(map(read, texts))
+        return [] if tuple(texts) in (("none",), ("",)) else tuple(map(parse, texts))
 
-    return read_all
+    return parse_all
 
 
-def _demand_warning(domain: domain_pb2.Domain, option_values: Mapping[str, Any]) -> str:
+def _format_inherited_requirement_warning(
+    domain: domain_pb2.Domain, option_values: Mapping[str, Any]
+) -> str:
     if option_values.get("requires_approval") is False and domain.approval_domain not in (
         "",
         domain.id,
     ):
-        return f"changes in {domain.id} still need approval, because {domain.approval_domain} above it requires that"
-    above = domain.hardware_keys_domain
-    if option_values.get("requires_hardware_keys") is False and above not in ("", domain.id):
         return (
-            f"nodes in {domain.id} still need hardware keys, because {above} above it requires them"
+            f"changes in {domain.id} still need approval, because its ancestor {domain.approval_domain} "
+            "requires it"
         )
+    ancestor = domain.hardware_keys_domain
+    if option_values.get("requires_hardware_keys") is False and ancestor not in ("", domain.id):
+        return f"nodes in {domain.id} still need hardware keys, because its ancestor {ancestor} requires them"
     return ""
 
 
@@ -138,69 +151,72 @@ DOMAINS = Resource(
         Minor("TERM"): "authority.term_path",
         Minor("AS OF"): "as_of_time",
         Minor("NEXT SYNC"): lambda domain: due(domain, "next_sync_time"),
-        "MARKS": marks,
+        "FLAGS": marks,
         Wide("LABELS"): labels,
     },
     spec_options=(
-        option("--kind", "Kind of the domain.", type=options.EnumChoice(domain_pb2.DomainKind)),
-        option("--display-name NAME", "Name shown to people."),
+        option("--kind", "Domain kind.", type=options.EnumChoice(domain_pb2.DomainKind)),
+        option("--display-name NAME", "Human-readable name."),
         option(
             "--drift-correction",
-            "Whether drift of nodes is only reported, or corrected without a command. Default: as in the domain above.",
+            "Whether node drift is only reported or corrected automatically. Default: inherited from "
+            "the parent domain.",
             type=options.EnumChoice(domain_pb2.DriftCorrection),
         ),
         option(
             "--conflict-strategy",
-            "Which of two concurrent writes wins from now on: the later one, or that of the master-of-record. Default"
-            " for a new domain: last-write-wins.",
+            "How future conflicts are decided: in favour of the later write or of the "
+            "master-of-record. Default for a new domain: last-write-wins.",
             type=options.EnumChoice(domain_pb2.ConflictStrategy),
         ),
         _quarantine_options,
         options.constraint_options,
         option(
             "--freeze FREEZE",
-            "A time in which no change begins, with the reason, such as '2026-12-20/2027-01-02 holidays'. With"
-            f" {_LOCAL_EMERGENCIES} before the reason, operators of the domains below may override it, too. Repeatable."
-            " Replaces all freezes that the domain had; 'none' removes them.",
+            "A period during which no changes may start, followed by a reason, such as "
+            f"'2026-12-20/2027-01-02 holidays'. Put {_LOCAL_EMERGENCIES} before the reason to also "
+            "let subdomain operators override the freeze. Repeatable. Replaces the domain's existing "
+            "freezes; 'none' removes them.",
             "freezes",
             multiple=True,
-            callback=_each(read_freeze),
+            callback=_make_list_callback(parse_freeze),
         ),
         option(
             "--requires-approval/--no-requires-approval",
-            "Whether nodes here and below get another version only by a rollout that a second person has approved. A"
-            " domain cannot lift what one above demands.",
+            "Require version changes in this domain and its subdomains to go through a rollout "
+            "approved by a second user. A subdomain cannot opt out.",
             default=None,
         ),
         option(
             "--requires-hardware-keys/--no-requires-hardware-keys",
-            "Whether new nodes here and below must enroll by a TPM. Enrolled nodes go on working with keys"
-            " in files. A domain cannot lift what one above demands.",
+            "Require new nodes in this domain and its subdomains to enroll with a TPM. Nodes already "
+            "enrolled with file-based keys keep working. A subdomain cannot opt out.",
             default=None,
         ),
         option(
             "--child-limit LIMIT",
-            "How much a child domain may send to this one in a day, such as 'edge-zone-a1 events=1000000 bytes=2GiB"
-            " blobs=1GiB'; '*' stands for every child without a limit of its own. Repeatable. Replaces all limits that"
-            " the domain had; 'none' removes them.",
+            "Daily quota for data sent by a child domain, such as 'edge-zone-a1 events=1000000 "
+            "bytes=2GiB blobs=1GiB'. Use '*' as the domain to set the default for all children. "
+            "Repeatable. Replaces the existing limits; 'none' removes them.",
             "child_limits",
             multiple=True,
-            callback=_each(read_child_limit),
+            callback=_make_list_callback(parse_child_limit),
         ),
         option(
             "--restrict-data KIND",
-            "Data that does not leave the domain. Repeatable. Replaces what was kept; 'none' keeps nothing.",
+            "Kind of data that must not leave the domain. Repeatable. Replaces the existing "
+            "restrictions; 'none' removes them.",
             "restricted_data",
             multiple=True,
             type=options.EnumChoice(data_policy_pb2.DataKind, also=("none",)),
-            callback=_each(str),
+            callback=_make_list_callback(str),
         ),
         options.own_tags_option,
         options.own_labels_option,
     ),
     reading={"view": "SUMMARY"},
     node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
-    warning=_demand_warning,
+    warning=_format_inherited_requirement_warning,
 )
 RETIRED_COLUMNS: Columns = {
     "ID": "id",
@@ -213,16 +229,16 @@ RETIRED_COLUMNS: Columns = {
 DOMAINS.add_describe()
 DOMAINS.add_set("--display-name 'Zone A3' --tag lab")
 DOMAINS.add_delete(
-    "If it still has nodes or domains below it, or its controller is linked, the exit code is 4. One with a"
-    " controller is retired with it: see `federation retire`."
+    "Exits with code 4 if the domain still has nodes or subdomains, or if its controller is "
+    "connected. Deleting a domain that has a controller retires both; see `federation retire`."
 )
 add_edit(DOMAINS)
 add_label(DOMAINS)
 
 
 def _check_fields(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """A `waiting.Check`. The summary includes the domains below, so these must be current, too."""
-    if any(each.strip().startswith("summary.") for each in conditions):
+    """Implements `waiting.Check` for domains. Conditions on the summary also require current data from subdomains."""
+    if any(condition.strip().startswith("summary.") for condition in conditions):
         domain = options.short_name(name)
         client.call(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True, page_size=1))
     return check_fields(DOMAINS, client, name, conditions)
@@ -234,36 +250,45 @@ add_wait(DOMAINS, "summary.node_count=0", _check_fields)
 def fetch_domains(
     session: Session, domain: str = "", limit: int = 0, *, subtree: bool = True, **fields: Any
 ) -> domain_pb2.ListDomainsResponse:
-    """Returns a domain with those below it, or all that the caller may see, with the sums over their nodes."""
+    """Lists domains with their node summaries.
+
+    Args:
+        session: The CLI session.
+        domain: The ID of the domain to start from, or empty for all domains visible to the caller.
+        limit: The maximum number of domains, or 0 for no limit.
+        subtree: Whether to include all descendants rather than only direct children.
+        **fields: Additional `ListDomainsRequest` fields.
+    """
     request = domain_pb2.ListDomainsRequest(
         domain=domain, include_subtree=subtree, view=domain_pb2.DOMAIN_VIEW_SUMMARY, **fields
     )
     return session.connection.fetch_all(request, limit)
 
 
-def with_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
-    """Returns a domain for a table of sums: the summary and the age of a cluster include its members."""
+def with_cluster_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
+    """Returns a copy of a cluster whose summary and as-of time cover its members. Other domains are unchanged."""
     if not domain.HasField("cluster_summary"):
         return domain
-    shown = domain_pb2.Domain()
-    shown.CopyFrom(domain)
-    shown.summary.CopyFrom(domain.cluster_summary)
-    shown.ClearField("as_of_time")
+    cluster = domain_pb2.Domain()
+    cluster.CopyFrom(domain)
+    cluster.summary.CopyFrom(domain.cluster_summary)
+    cluster.ClearField("as_of_time")
     if domain.HasField("cluster_as_of_time"):
-        shown.as_of_time.CopyFrom(domain.cluster_as_of_time)
-    return shown
+        cluster.as_of_time.CopyFrom(domain.cluster_as_of_time)
+    return cluster
 
 
 @verbs.get.command("domains")
 @DOMAINS.optional_argument
 @options.scope_options
 @options.with_tags_option
-@option("--retired", "List the retired domains, and no others.")
+@option("--retired", "List only retired domains.")
 @listing.options(domain_pb2.ListDomainsRequest)
 def get_domains(session: Session, name: str, **given: Any) -> None:
-    """List domains, parents before children, or show one. `federation status` shows them as a tree.
+    """List domains, or show one.
 
-    With --domain and --no-subtree, the list has that domain and the domains directly in it.
+    Parents are listed before their children. Use `federation status` for a tree view. With --domain and --no-subtree,
+    only that domain and its direct children are listed.
 
     \b
     souverixctl get domains --domain region-a
@@ -286,11 +311,11 @@ def get_domains(session: Session, name: str, **given: Any) -> None:
 @verbs.create.command("domain")
 @click.argument("id", metavar="[DOMAIN]", default="")
 @option("--parent DOMAIN", "The parent domain.")
-@options.file_option("The domain's spec, or a whole domain")
+@options.file_option("A domain spec or a complete domain")
 @combined(*DOMAINS.spec_options)
 @options.write_options
 def create_domain(session: Session, id: str, file: str | None, **given: Any) -> None:
-    """Create a domain below an existing one. The master-of-record of the parent domain decides.
+    """Create a subdomain of an existing domain. Only the parent's master-of-record can commit this change.
 
     \b
     souverixctl create domain edge-zone-a3 --parent region-a --kind edge-zone
@@ -300,10 +325,10 @@ def create_domain(session: Session, id: str, file: str | None, **given: Any) -> 
     fill(request.spec, given)
     if not request.domain_id or not request.spec.parent:
         raise BadInput(
-            f"the new domain has no {'parent' if request.domain_id else 'id'}",
-            "souverixctl create domain edge-zone-a3 --parent region-a",
+            f"the new domain requires {'a parent' if request.domain_id else 'an ID'}",
+            "specify both, as in `souverixctl create domain edge-zone-a3 --parent region-a`",
         )
     reply = send(session, request, given)
     DOMAINS.present_write(
-        session, reply, reply.domain.name, f"created below {request.spec.parent}", given
+        session, reply, reply.domain.name, f"created under {request.spec.parent}", given
     )

@@ -1,4 +1,4 @@
-"""Moves: puts a site below another parent, and shows how far that has come."""
+"""Commands that move a domain to a new parent and show the move's progress."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ POLL_INTERVAL_S = 0.5
 
 COLUMNS: Columns = {
     "DOMAIN": "domain",
-    "BELOW": "parent",
-    "AS": "successor",
+    "NEW PARENT": "parent",
+    "SUCCESSOR": "successor",
     "PHASE": "phase",
     "AGE": "start_time",
-    "WAITING FOR": lambda move: move.waiting_for or "; ".join(_outstanding(move)),
+    "WAITING FOR": lambda move: move.waiting_for or "; ".join(_describe_outstanding(move)),
 }
 
 
-def _outstanding(move: move_pb2.Move) -> list[str]:
-    """Returns what a move that is done still waits for."""
-    unconfirmed = move.open_writers and f"{', '.join(move.open_writers)} to confirm the end"
-    return [each for each in (_absent(move), unconfirmed) if each]
+def _describe_outstanding(move: move_pb2.Move) -> list[str]:
+    """Describes the nodes and confirmations that are still outstanding after a move has completed."""
+    unconfirmed = move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
+    return [
+        description for description in (_describe_pending_nodes(move), unconfirmed) if description
+    ]
 
 
-def _absent(move: move_pb2.Move) -> str:
+def _describe_pending_nodes(move: move_pb2.Move) -> str:
     if not move.absent_node_count:
         return ""
     more = ", …" if move.absent_node_count > len(move.absent_nodes) else ""
-    return (
-        f"{counted(move.absent_node_count, 'node')} to follow: {', '.join(move.absent_nodes)}{more}"
-    )
+    return f"{counted(move.absent_node_count, 'node')} to migrate: {', '.join(move.absent_nodes)}{more}"
 
 
 @verbs.get.command("move")
 @click.argument("domain", metavar="DOMAIN")
 @listing.options(formats=[Format.CSV])
 def get_move(session: Session, domain: str) -> None:
-    """Show the last move of a domain, and who has not followed it yet.
+    """Show the progress of a domain's most recent move.
 
     \b
     souverixctl get move zone-2
@@ -61,23 +61,29 @@ def get_move(session: Session, domain: str) -> None:
 
 @click.command("move", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
-@option("--new-parent DOMAIN", "The new parent.", "parent")
-@option("--as ID", "The id of the successor. It must be new.", "successor")
-@option("--reason TEXT", "The reason, for the audit log.")
-@option("--cancel", "Give the move up. This is possible until the successor exists.")
+@option("--new-parent DOMAIN", "The new parent domain.", "parent")
+@option(
+    "--as ID",
+    "ID of the successor domain to create. The ID must never have been used.",
+    "successor",
+)
+@option("--reason TEXT", "Reason to record in the audit log.")
+@option("--cancel", "Cancel the move. Only possible before the successor domain has been created.")
 @option(
     "--close",
-    "Stop waiting for former parents to confirm the end. What they have not sent is not copied.",
+    "Stop waiting for former parents to confirm the old domain's retirement. Writes that they have "
+    "not sent yet are not copied to the successor.",
 )
-@option("--wait-for-nodes", "Also wait until all nodes have followed.")
+@option("--wait-for-nodes", "Also wait until all nodes have migrated.")
 @options.wait_timeout_option("10m")
 @confirmation.yes_option
 @options.change_options
 def move(session: Session, **given: Any) -> None:
-    """Move a site below another parent. Ask a controller above both parents.
+    """Move a site to a new parent domain.
 
-    The domain gets a successor there, with its nodes and its declarations, and is retired. Its controller and its
-    nodes follow by themselves. The move goes on if this command ends; repeat it to follow the move again.
+    Run this command against a controller that is upstream of both parents. The move creates a successor domain with the
+    same nodes and resources under the new parent, and retires the old domain. The site's controller and nodes migrate
+    automatically. If you interrupt this command, the move continues; run it again to resume watching.
 
     \b
     souverixctl federation move zone-2 --new-parent region-b --as zone-2b --dry-run
@@ -87,23 +93,19 @@ def move(session: Session, **given: Any) -> None:
     """
     domain = given["domain"]
     if given["cancel"] and given["close"]:
-        raise BadInput("--cancel and --close exclude each other", "give one of them")
+        raise BadInput("--cancel and --close are mutually exclusive", "DROPHINT")
     if given["cancel"]:
         cancel = move_pb2.CancelMoveRequest()
         fill(cancel, given)
-        present_write(
-            session, session.connection.call(cancel), f"the move of {domain} is cancelled"
-        )
+        present_write(session, session.connection.call(cancel), f"move of {domain} cancelled")
         return
     if given["close"]:
         close = move_pb2.CloseMoveRequest()
         fill(close, given)
-        present_write(session, session.connection.call(close), f"the move of {domain} is closed")
+        present_write(session, session.connection.call(close), f"move of {domain} closed")
         return
     if not (given["parent"] and given["successor"]):
-        raise BadInput(
-            "a move needs --new-parent and --as", "name the new parent, and the successor"
-        )
+        raise BadInput("--new-parent and --as are required to start a move", "DROPHINT")
     request = move_pb2.StartMoveRequest()
     fill(request, given)
     preview = confirmation.dry_run(session, request)
@@ -115,35 +117,45 @@ def move(session: Session, **given: Any) -> None:
         return
     confirmation.confirm(session, preview.node_count, given)
     session.connection.call(request)
-    reply = _follow(session, domain, given["wait_for_nodes"], seconds_of(given["wait_timeout"]))
+    reply = _wait_for_move(
+        session, domain, given["wait_for_nodes"], seconds_of(given["wait_timeout"])
+    )
 
     def show() -> None:
-        session.output.line(f"{domain} is below {request.parent} now, as {request.successor}")
-        for awaited in _outstanding(reply.move):
-            session.output.note(f"waiting for {awaited}; see: souverixctl get move {domain}")
+        session.output.line(f"{domain} moved under {request.parent} as {request.successor}")
+        for waiting_for in _describe_outstanding(reply.move):
+            session.output.note(f"waiting for {waiting_for}; see: souverixctl get move {domain}")
 
     present(session, reply, show)
 
 
-def _follow(
-    session: Session, domain: str, with_nodes: bool, timeout_s: float
+def _wait_for_move(
+    session: Session, domain: str, wait_for_nodes: bool, timeout_s: float
 ) -> move_pb2.GetMoveResponse:
-    """Prints each step until the move is done. Raises `WaitedTooLong`, `BadInput` and `Refused`."""
-    deadline_s, shown = time.monotonic() + timeout_s, ""
+    """Prints progress until the move completes. Raises `WaitedTooLong`, `BadInput` or `Refused`."""
+    deadline_s, last_status = time.monotonic() + timeout_s, ""
     while True:
         reply: move_pb2.GetMoveResponse = session.connection.call(
             move_pb2.GetMoveRequest(domain=domain)
         )
         if reply.move.phase == move_pb2.MOVE_PHASE_CANCELLED:
-            raise BadInput(f"somebody has cancelled the move of {domain}", "it stays where it was")
-        awaited = reply.move.waiting_for or (_absent(reply.move) if with_nodes else "")
-        if not awaited:
+            raise BadInput(
+                f"the move of {domain} was cancelled; the domain keeps its current parent",
+                "DROPHINT",
+            )
+        waiting_for = reply.move.waiting_for or (
+            _describe_pending_nodes(reply.move) if wait_for_nodes else ""
+        )
+        if not waiting_for:
             return reply
-        if (step := f"{enum_field_name(reply.move, 'phase')}: waiting for {awaited}") != shown:
-            session.output.note(shown := step)
+        if (
+            status := f"{enum_field_name(reply.move, 'phase')}: waiting for {waiting_for}"
+        ) != last_status:
+            session.output.note(last_status := status)
         if time.monotonic() >= deadline_s:
             raise WaitedTooLong(
-                f"the move of {domain} still waits for {awaited} after {format_duration(timeout_s)}",
-                "it goes on; repeat the command to follow it",
+                f"timed out after {format_duration(timeout_s)}: the move of {domain} is still waiting "
+                f"for {waiting_for}",
+                "the move continues in the background; run the command again to keep waiting",
             )
         time.sleep(POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""The outages of a domain, and what both sides decided during one."""
+"""Commands that list a domain's outages and show the decisions made on both sides of the partition."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation import conflicts
-from souverix.cli.commands.federation.audit import change_texts
+from souverix.cli.commands.federation.audit import format_audit_changes
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import fill
@@ -19,23 +19,23 @@ from souverix.settings.options import option
 from souverix.v1 import outage_pb2
 
 
-def _start(outage: outage_pb2.Outage) -> str:
+def _format_start(outage: outage_pb2.Outage) -> str:
     return format_time(outage.start_time) if outage.HasField("start_time") else "unknown"
 
 
-def _end(outage: outage_pb2.Outage) -> str:
+def _format_end(outage: outage_pb2.Outage) -> str:
     return format_time(outage.end_time) if outage.HasField("end_time") else "ongoing"
 
 
-def _duration(outage: outage_pb2.Outage) -> str:
+def _format_outage_duration(outage: outage_pb2.Outage) -> str:
     start_ms, end_ms = outage.start_time.ToMilliseconds(), outage.end_time.ToMilliseconds()
     return format_duration((end_ms - start_ms) / 1000) if 0 < start_ms <= end_ms else ""
 
 
 COLUMNS: Columns = {
-    Key("START"): _start,
-    "END": _end,
-    "DURATION": _duration,
+    Key("START"): _format_start,
+    "END": _format_end,
+    "DURATION": _format_outage_duration,
     "PLANNED": lambda outage: "yes" if outage.planned else "no",
     Minor("CONTROLLER"): "controller",
     Minor("PARENT"): "parent_controller",
@@ -46,16 +46,18 @@ domain_argument = options.name_argument("domains/*", "DOMAIN", "get domains")
 
 @verbs.get.command("outages")
 @domain_argument
-@option("--unplanned", "Leave out the times between periodic syncs that were on time.")
+@option("--unplanned", "Exclude the expected gaps between periodic syncs.")
 @listing.options(outage_pb2.ListOutagesRequest, limit=100)
 def list_outages(session: Session, **given: Any) -> None:
-    """List the times in which a domain was apart from its parent, newest first.
+    """List the periods when a domain was disconnected from its parent, newest first.
 
     \b
     souverixctl get outages edge-zone-a1
     """
     request = outage_pb2.ListOutagesRequest()
-    reply = listing.send_list(session, request, given, COLUMNS, "no outage is known here")
+    reply = listing.send_list(
+        session, request, given, COLUMNS, "no outages recorded on this controller"
+    )
     for gap in dict.fromkeys(reply.gaps):
         session.output.warn(gap)
 
@@ -64,7 +66,8 @@ def list_outages(session: Session, **given: Any) -> None:
 @domain_argument
 @option(
     "--started-before TIME",
-    "The last outage that began by this time: 2026-02-27T03:45:00Z, or a DURATION ago. Default: the latest.",
+    "Show the last outage that started by this time: 2026-02-27T03:45:00Z, or a relative duration "
+    "such as 3d. Default: the most recent outage.",
     "time",
     type=time_ago,
 )
@@ -75,7 +78,7 @@ def list_outages(session: Session, **given: Any) -> None:
     default=1000,
 )
 def describe_outage(session: Session, **given: Any) -> None:
-    """Show what both sides decided during an outage, what conflicted, and what is still open.
+    """Show the decisions made on both sides during an outage, with the resulting conflicts and pending work.
 
     \b
     souverixctl describe outage edge-zone-a1
@@ -84,55 +87,63 @@ def describe_outage(session: Session, **given: Any) -> None:
     request = outage_pb2.ExplainOutageRequest()
     fill(request, given)
     report = listing.fetch_list(session, request, given["limit"])
-    report.gaps[:] = list(dict.fromkeys(report.gaps))  # Each page repeats them.
-    present(session, report, lambda: _show(session, report))
+    report.gaps[:] = list(dict.fromkeys(report.gaps))  # Every page repeats the gaps.
+    present(session, report, lambda: _show_report(session, report))
 
 
-def _show(session: Session, report: outage_pb2.ExplainOutageResponse) -> None:
-    line, outage, after = session.output.line, report.outage, report.consequences
+def _show_report(session: Session, report: outage_pb2.ExplainOutageResponse) -> None:
+    print_line, outage, consequences = session.output.line, report.outage, report.consequences
     is_complete = not (report.gaps or report.next_page_token)
 
-    def heading(text: str, items: object) -> None:
-        line()
-        line(f"{text}:" if items else f"{text}: {'none' if is_complete else 'none known'}")
+    def print_heading(text: str, items: object) -> None:
+        print_line()
+        print_line(f"{text}:" if items else f"{text}: {'none' if is_complete else 'none known'}")
 
-    line(f"{outage.controller} apart from {outage.parent_controller}")
-    line(f"start: {_start(outage)}", f"end: {_end(outage)}")
+    print_line(f"{outage.controller} disconnected from {outage.parent_controller}")
+    print_line(f"start: {_format_start(outage)}", f"end: {_format_end(outage)}")
     for gap in report.gaps:
-        line(f"incomplete: {gap}")
-    for is_above, side in (
-        (False, f"{outage.controller} and below"),
-        (True, f"{outage.parent_controller} and above"),
+        print_line(f"incomplete: {gap}")
+    for is_upstream, side in (
+        (False, f"{outage.controller} and downstream"),
+        (True, f"{outage.parent_controller} and upstream"),
     ):
-        decisions = [each for each in report.decisions if each.upstream == is_above]
-        heading(f"Decisions at {side}", decisions)
-        for each in decisions:
-            _show_decision(session, each)
-    heading("Conflicts", after.conflicts)
-    if after.conflicts:
-        show_table(session, conflicts.COLUMNS, after.conflicts)
-    heading("Unconfirmed writes", after.unconfirmed_resources)
-    for name in after.unconfirmed_resources:
-        line(f"  {name}")
-    heading("Undelivered commands", after.undelivered_commands)
-    for command in after.undelivered_commands:
-        line(f"  {command.name}", command.domain, _counts(command.deliveries))
-    backlog = (_counts(after.backlog) or "none") if after.HasField("backlog") else "unknown"
-    line()
-    line(f"Backlog to send from here: {backlog}")
+        decisions = [decision for decision in report.decisions if decision.upstream == is_upstream]
+        print_heading(f"Decisions at {side}", decisions)
+        for decision in decisions:
+            _show_decision(session, decision)
+    print_heading("Conflicts", consequences.conflicts)
+    if consequences.conflicts:
+        show_table(session, conflicts.COLUMNS, consequences.conflicts)
+    print_heading("Unconfirmed writes", consequences.unconfirmed_resources)
+    for name in consequences.unconfirmed_resources:
+        print_line(f"  {name}")
+    print_heading("Undelivered commands", consequences.undelivered_commands)
+    for command in consequences.undelivered_commands:
+        print_line(f"  {command.name}", command.domain, _format_counts(command.deliveries))
+    backlog = (
+        (_format_counts(consequences.backlog) or "none")
+        if consequences.HasField("backlog")
+        else "unknown"
+    )
+    print_line()
+    print_line(f"Outgoing backlog: {backlog}")
 
 
 def _show_decision(session: Session, decision: outage_pb2.OutageDecision) -> None:
-    line, entry, record = session.output.line, decision.entry, decision.entry.record
+    print_line, entry, record = session.output.line, decision.entry, decision.entry.record
     time = format_time(entry.time)
-    line(
+    print_line(
         f"  {time}", record.principal, f"{record.verb} {record.resource}", f"at {entry.controller}"
     )
-    unknown = f"unknown here; ask {entry.controller}" if decision.derived else "not recorded"
-    line(f"    why: {record.justification or record.message or unknown}")
-    for text in change_texts(entry):
-        line(f"    {text}")
+    fallback = (
+        f"not available on this controller; query {entry.controller}"
+        if decision.derived
+        else "not recorded"
+    )
+    print_line(f"    reason: {record.justification or record.message or fallback}")
+    for text in format_audit_changes(entry):
+        print_line(f"    {text}")
 
 
-def _counts(message: Any) -> str:
+def _format_counts(message: Any) -> str:
     return ", ".join(f"{f.name.replace('_', ' ')} {count}" for f, count in message.ListFields())

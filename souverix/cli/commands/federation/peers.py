@@ -1,6 +1,6 @@
-"""The federation: status, topology, peers, streams, and a sync on request.
+"""Commands that show federation status, topology, peers and event streams, and that trigger a sync.
 
-Everything is shown as the asked controller knows it.
+All output reflects the view of the controller that the CLI is connected to.
 """
 
 from __future__ import annotations
@@ -15,7 +15,12 @@ from rich.text import Text
 from rich.tree import Tree
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.authority import autonomy, retire, sync_strategy, transfer
+from souverix.cli.commands.federation.authority import (
+    format_autonomy,
+    format_sync_strategy,
+    retire,
+    transfer,
+)
 from souverix.cli.commands.federation.controllers import format_lease
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
@@ -48,23 +53,26 @@ from souverix.settings.options import option
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, replica_pb2
 
 
-def _origin(row: Any) -> str:
+def _format_origin(row: Any) -> str:
     return f"{row.stream.controller}#{row.stream.incarnation}"
 
 
-def _limit_used(peer: controller_pb2.Peer) -> Text:
-    """Returns the share that a child has used of its limits, or until when data waits because of them."""
+def _format_limit_usage(peer: controller_pb2.Peer) -> Text:
+    """Formats a child's highest quota usage as a percentage or, if the child is throttled, when throttling ends."""
     if peer.limit_waits:
-        last = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
-        return styled(f"waits until {format_time(last.until_time)}: {last.reason}", "yellow")
-    shares = [use.used / use.limit for use in peer.limit_uses]
-    return styled(f"{max(shares):.0%}" if shares else "")
+        longest_wait = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
+        return styled(
+            f"throttled until {format_time(longest_wait.until_time)}: {longest_wait.reason}",
+            "yellow",
+        )
+    usage_ratios = [use.used / use.limit for use in peer.limit_uses]
+    return styled(f"{max(usage_ratios):.0%}" if usage_ratios else "")
 
 
-#: The columns about the stream of a message. The log itself has no lane.
-STREAM: Columns = {
+#: The columns that identify an event stream. A row about the log as a whole has no lane.
+STREAM_KEY_COLUMNS: Columns = {
     Key("DOMAIN"): "stream.domain",
-    Key("ORIGIN"): _origin,
+    Key("ORIGIN"): _format_origin,
     Key("LANE"): lambda row: enum_field_name(row.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
@@ -72,16 +80,16 @@ PEER_COLUMNS: Columns = {
     "SEEN": "last_seen_time",
     "NEXT SYNC": lambda peer: due(peer, "next_sync_time"),
     "BEHIND": "lag.behind",
-    "BACKLOG": lambda peer: str(backlog_of(peer.lag)) if peer.HasField("lag") else "",
+    "BACKLOG": lambda peer: str(count_backlog(peer.lag)) if peer.HasField("lag") else "",
     Minor("SKEW"): "clock_skew",
-    Minor("LIMIT USED"): _limit_used,
+    Minor("LIMIT USED"): _format_limit_usage,
     Minor("EXPORTED"): "export_time",
     Minor("IMPORTED"): "import_time",
-    Minor("NEXT TRY"): "next_attempt_time",
+    Minor("NEXT RETRY"): "next_attempt_time",
     "LAST ERROR": "last_error",
 }
 STREAM_COLUMNS: Columns = {
-    **STREAM,
+    **STREAM_KEY_COLUMNS,
     "RECEIVED": "received",
     "APPLIED": lambda row: styled(
         str(row.applied), "" if row.applied == row.received else "yellow"
@@ -94,29 +102,30 @@ STREAM_COLUMNS: Columns = {
 LAG_COLUMNS: Columns = {
     "FROM": exact_time("start_time"),
     "BEHIND": "behind",
-    "EVENTS WAITING": "waiting_events",
+    "PENDING EVENTS": "waiting_events",
 }
-#: Most rows about the lag of a domain.
-LAG_ROWS = 60
+#: The maximum number of rows that `federation lag` prints.
+MAX_LAG_ROWS = 60
 
-# The controller ends the stream at its timeout. Its last message needs a moment to arrive.
+# Added to the RPC deadline, so that the controller's final message can arrive after the sync times out.
 SYNC_MARGIN_S = 5.0
 
 group = Verbs(
     "federation",
-    help="Show the federation, and manage its authority and keys.\n\nIt is shown as the asked controller sees it."
-    " See also `get controllers`, `get peers`, `get streams` and `get authority`.\n\n"
+    help="Inspect the federation and manage its authority and signing keys.\n\n"
+    "The output reflects the view of the controller that you are connected to. See also `get "
+    "controllers`, `get peers`, `get streams` and `get authority`.\n\n"
     "\b\n"
     "souverixctl federation status",
 )
 
-#: Not "in sync": the lag does not include what waits at the peer.
+#: Deliberately not "in sync", because the peer may still have events to send in the other direction.
 _NO_LAG = "nothing to send"
 
 
-def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
+def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
-    behind_s, events = seconds_of(lag.behind), backlog_of(lag)
+    behind_s, events = seconds_of(lag.behind), count_backlog(lag)
     if not behind_s and not events:
         return _NO_LAG
     kinds = ", ".join(
@@ -128,30 +137,30 @@ def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
     text = f"{format_duration(behind_s)} behind, {counted(events, 'event')}"
     text += f" ({kinds})" if events > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
-        text += f", in sync in {format_duration(seconds_of(lag.estimated_duration))}"
+        text += f", about {format_duration(seconds_of(lag.estimated_duration))} to catch up"
     return text
 
 
-def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
-    """Returns the number of events that wait, of all kinds."""
+def count_backlog(lag: connectivity_pb2.ReplicationLag) -> int:
+    """Returns the total number of pending events."""
     return sum(count for _, count in lag.backlog.ListFields())
 
 
-def _peer_text(peer: controller_pb2.Peer) -> Text:
+def _format_peer(peer: controller_pb2.Peer) -> Text:
     text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(word(peer, "state"))
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
-    lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
+    lag = format_lag(peer.lag) if peer.HasField("lag") else "replication lag unknown"
     if lag == _NO_LAG:
         text.append(f"; {lag}")
     else:
         text.append(f"\n  {lag}", style="" if peer.HasField("next_sync_time") else "yellow")
     if peer.limit_waits or peer.limit_uses:
-        text.append("\n  limit used: ").append_text(_limit_used(peer))
+        text.append("\n  limit used: ").append_text(_format_limit_usage(peer))
     return text
 
 
-def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
+def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
     record = domain.authority.record
     authority = [
         (domain.id, "bold"),
@@ -159,7 +168,7 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
         (f"master-of-record {record.master_of_record or NOTHING}", ""),
         (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
     ]
-    details = [(f"autonomy: {autonomy(record)}", "dim")]
+    details = [(f"autonomy: {format_autonomy(record)}", "dim")]
     if record.next_master:
         details.append((f"being transferred to {record.next_master}", "yellow"))
     if record.forced:
@@ -174,28 +183,28 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
     if domain.HasField("next_sync_time"):
         state.append((f"next sync {due(domain, 'next_sync_time')}", ""))
     elif domain.HasField("unreachable_since_time"):
-        state.append((f"out of reach for {age(domain, 'unreachable_since_time')}", "yellow"))
+        state.append((f"unreachable for {age(domain, 'unreachable_since_time')}", "yellow"))
     lines = [
         Text("  ").join(styled(*part) for part in authority),
         Text("\n  ").join(styled(*part) for part in details),
         Text(", ").join(styled(*part) for part in state),
     ]
-    return Text("\n  ").join([*lines, _peer_text(peer)] if peer is not None else lines)
+    return Text("\n  ").join([*lines, _format_peer(peer)] if peer is not None else lines)
 
 
-def draw(
+def build_domain_trees(
     domains: Iterable[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()
 ) -> list[Tree]:
-    """Returns the domains as trees. There are several if the caller may not see some parents."""
-    linked = {peer.domain: peer for peer in peers}
+    """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
+    peers_by_domain = {peer.domain: peer for peer in peers}
     trees: list[Tree] = []
     branches: dict[str, Tree] = {}
-    for each in domains:  # parents come before children
-        label = _label(each, linked.get(each.id))
-        parent_branch = branches.get(each.parent)
-        branches[each.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
+    for domain in domains:  # Parents come before their children.
+        label = _format_domain_label(domain, peers_by_domain.get(domain.id))
+        parent_branch = branches.get(domain.parent)
+        branches[domain.id] = Tree(label) if parent_branch is None else parent_branch.add(label)
         if parent_branch is None:
-            trees.append(branches[each.id])
+            trees.append(branches[domain.id])
     return trees
 
 
@@ -213,24 +222,26 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
         f"archive {archive} in {counted(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
     ]
     if storage.limit_gib:
-        parts.append(f"{storage.limit_used_share:.0%} of the limit of {storage.limit_gib:g} GiB")
+        parts.append(f"{storage.limit_used_share:.0%} of the {storage.limit_gib:g} GiB limit")
     return parts
 
 
-def _history_line(retention: controller_pb2.RetainedHistory, domains: Container[str]) -> str:
-    """Describes how long history is kept. A domain that is not among `domains` may be a typing error."""
+def _format_retention(retention: controller_pb2.RetainedHistory, domains: Container[str]) -> str:
+    """Formats a history retention setting, flagging a domain that is not in `domains` as a possible typo."""
     subject = f"history of {retention.domain}" if retention.domain else "history"
     if retention.domain and retention.domain not in domains:
         subject += " (not in the tree below)"
     if retention.hold:
-        return f"{subject}: on hold, nothing is removed"
+        return f"{subject}: retention hold, nothing is deleted"
     return f"{subject}: reports {retention.reports_days:g}d, state {retention.state_days:g}d"
 
 
-@group.command("status", short_help="Show the whole federation.")
+@group.command("status", short_help="Show the status of the federation.")
 @click.argument("domain", metavar="[DOMAIN]", default="")
 def status(session: Session, domain: str) -> None:
-    """Show the tree of domains, or a part of it, with authority, term, master-of-record, links and replication lag.
+    """Show the controller's status and the domain tree, with authority, links and replication lag.
+
+    Specify DOMAIN to show only its subtree.
 
     \b
     souverixctl federation status
@@ -238,7 +249,7 @@ def status(session: Session, domain: str) -> None:
     """
     controller_status = session.connection.call(controller_pb2.GetStatusRequest())
     topology = fetch_domains(session, domain)
-    peers, replicas = _visible_peers_and_replicas(session)
+    peers, replicas = _fetch_peers_and_replicas(session)
     if not session.output.is_table:
         session.output.document(
             {
@@ -277,7 +288,7 @@ def status(session: Session, domain: str) -> None:
         f"applied {controller_status.applied_offset} of {controller_status.next_offset}",
     )
     session.output.line(
-        f"sync {sync_strategy(controller_status.sync)}"
+        f"sync {format_sync_strategy(controller_status.sync)}"
         if controller_status.HasField("sync")
         else "no parent",
         f"{counted(controller_status.connected_nodes, 'node')} connected",
@@ -285,20 +296,20 @@ def status(session: Session, domain: str) -> None:
     if controller_status.HasField("log_storage"):
         for line in format_storage(controller_status.log_storage):
             session.output.line(line)
-    domain_ids = {each.id for each in topology.domains}
+    domain_ids = {listed_domain.id for listed_domain in topology.domains}
     for retention in controller_status.retained_history:
-        session.output.line(_history_line(retention, domain_ids))
+        session.output.line(_format_retention(retention, domain_ids))
     for payload in controller_status.missing_payloads:
-        session.output.line(f"payload {payload.digest} is not here: {payload.reason}")
+        session.output.line(f"payload {payload.digest} is missing: {payload.reason}")
     session.output.line()
-    for tree in draw(topology.domains, peers.peers):
+    for tree in build_domain_trees(topology.domains, peers.peers):
         session.output.show(tree)
 
 
-def _visible_peers_and_replicas(
+def _fetch_peers_and_replicas(
     session: Session,
 ) -> tuple[controller_pb2.ListPeersResponse, replica_pb2.ListReplicasResponse]:
-    """Returns the controller's links and replicas, or empty lists if the caller may not see them."""
+    """Returns the controller's peers and replicas, or empty lists if the caller lacks permission to read them."""
     call = session.connection.call
     try:
         return call(controller_pb2.ListPeersRequest()), call(replica_pb2.ListReplicasRequest())
@@ -306,16 +317,15 @@ def _visible_peers_and_replicas(
         if refused.code is not StatusCode.PERMISSION_DENIED:
             raise
         session.output.note(
-            "replicas and links are hidden: they are shown only to callers with a role in the controller's own"
-            " domain"
+            "replicas and links are hidden because you have no role in the controller's own domain"
         )
         return controller_pb2.ListPeersResponse(), replica_pb2.ListReplicasResponse()
 
 
-@group.command("topology", short_help="Show the tree of domains.")
+@group.command("topology", short_help="Show the domain tree.")
 @click.argument("domain", metavar="[DOMAIN]", default="")
 def topology(session: Session, domain: str) -> None:
-    """Show the tree of domains, or a part of it, with their authority.
+    """Show the domain tree with each domain's authority. Specify DOMAIN to show only its subtree.
 
     \b
     souverixctl federation topology
@@ -323,16 +333,16 @@ def topology(session: Session, domain: str) -> None:
     reply = fetch_domains(session, domain)
 
     def show() -> None:
-        for tree in draw(reply.domains):
+        for tree in build_domain_trees(reply.domains):
             session.output.show(tree)
 
     present(session, reply, show)
 
 
-@verbs.get.command("peers", short_help="List the links to the parent and the children.")
+@verbs.get.command("peers", short_help="List the parent and child controllers.")
 @listing.options()
 def list_peers(session: Session) -> None:
-    """List the parent and the children: the link, how far each one is behind, and when bundles were exchanged.
+    """List the parent and child controllers with their link state, replication lag and last bundle exchange.
 
     \b
     souverixctl get peers
@@ -341,31 +351,33 @@ def list_peers(session: Session) -> None:
     present_rows(session, reply, PEER_COLUMNS, reply.peers, "no peers")
 
 
-@group.command("lag", short_help="Show how far a domain was behind over time.")
+@group.command("lag", short_help="Show a domain's replication lag over time.")
 @click.argument("domain")
-@option("--last DURATION", "How far to look back, at most 30d.", type=parse_duration, default="1h")
+@option(
+    "--last DURATION", "Length of the period to show, up to 30d.", type=parse_duration, default="1h"
+)
 def show_lag(session: Session, domain: str, last: Duration) -> None:
-    """Show how far a domain was behind the controller that you ask, and how many events waited there for it.
+    """Show how far a domain lagged behind this controller over time, and how many events were queued for it.
 
-    Each row has the largest values of its time. A time without a row was not measured: the controller did not run, or
-    had not heard the domain yet.
+    Each row shows the maximum values in its interval. An interval has no row if the controller was not running or had
+    not yet heard from the domain.
 
     \b
     souverixctl federation lag edge-zone-a1 --last 7d
     """
-    request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=LAG_ROWS)
+    request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=MAX_LAG_ROWS)
     request.start_time.FromDatetime(datetime.now(UTC) - last.ToTimedelta())
     reply = session.connection.call(request)
-    present_rows(session, reply, LAG_COLUMNS, reply.points, "nothing was measured")
+    present_rows(session, reply, LAG_COLUMNS, reply.points, "no lag measurements in this period")
 
 
 @verbs.get.command(
-    "streams", short_help="List up to which event each stream is received and applied."
+    "streams", short_help="List event streams with their received and applied positions."
 )
 @options.scope_options
 @listing.options()
 def list_streams(session: Session, **given: Any) -> None:
-    """List the streams that the controller holds. RECEIVED events are durable, APPLIED events are in effect.
+    """List the event streams stored on the controller. RECEIVED events are durable, and APPLIED events are in effect.
 
     \b
     souverixctl get streams --domain edge-zone-a1
@@ -377,23 +389,23 @@ def list_streams(session: Session, **given: Any) -> None:
 @group.command("sync-now", short_help="Sync with the parent now.")
 @options.wait_timeout_option("60s")
 def sync_now(session: Session, wait_timeout: Duration) -> None:
-    """Sync with the parent now, in every mode, and wait until both sides are in sync.
+    """Sync with the parent now, regardless of the sync mode, and wait until both sides are in sync.
 
-    Exit code 7: they were not in sync in time. The link then continues in its normal mode.
+    Exits with code 7 on timeout, after which the link continues in its normal mode.
 
     \b
     souverixctl federation sync-now --wait-timeout 5m
     """
     request = controller_pb2.SyncNowRequest(timeout=wait_timeout)
-    last = controller_pb2.SyncNowResponse()
+    reply = controller_pb2.SyncNowResponse()
     peak_backlog = 0
     with session.output.progress() as progress:
         task = progress.add_task("opening a session", total=None)
-        for last in session.connection.stream(request, seconds_of(wait_timeout) + SYNC_MARGIN_S):
-            backlog = backlog_of(last.parent.lag)
+        for reply in session.connection.stream(request, seconds_of(wait_timeout) + SYNC_MARGIN_S):
+            backlog = count_backlog(reply.parent.lag)
             peak_backlog = max(peak_backlog, backlog)
             description = (
-                f"{enum_field_name(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
+                f"{enum_field_name(reply.parent, 'state').lower()}: {format_lag(reply.parent.lag)}"
             )
             progress.update(
                 task,
@@ -401,14 +413,14 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
                 completed=peak_backlog - backlog,
                 description=description,
             )
-    # Some modes close the session after the sync. So the state of the link is shown only if the sync is not complete.
-    text = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
-    detail = "both sides have the same events" if last.in_sync else lag_text(last.parent.lag)
-    present(session, last, lambda: session.output.line(text, detail))
-    if not last.in_sync:
+    # Some sync modes close the session after syncing, so the link state is only meaningful if the sync is incomplete.
+    text = styled("in sync", "green") if reply.in_sync else word(reply.parent, "state")
+    detail = "both sides have the same events" if reply.in_sync else format_lag(reply.parent.lag)
+    present(session, reply, lambda: session.output.line(text, detail))
+    if not reply.in_sync:
         raise WaitedTooLong(
-            f"both sides were not in sync within {format_duration(seconds_of(wait_timeout))}",
-            "check the link with `souverixctl get peers`, then repeat with a longer --wait-timeout",
+            f"sync did not complete within {format_duration(seconds_of(wait_timeout))}",
+            "check the link with `souverixctl get peers`, then retry with a longer --wait-timeout",
         )
 
 

@@ -9,7 +9,7 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.authority import autonomy_and_sync_options
-from souverix.cli.commands.federation.bundle import read_public_key
+from souverix.cli.commands.federation.bundle import parse_public_key
 from souverix.cli.commands.federation.peers import group
 from souverix.cli.commands.federation.secrets import warn_of_secrets
 from souverix.cli.listing import send_list
@@ -38,7 +38,7 @@ BATCHES: Columns = {
 @option(
     "--public-key KEY",
     "The child's public signing key, as printed by `souverix-controller keygen`.",
-    type=read_public_key,
+    type=parse_public_key,
     required=True,
 )
 @option(
@@ -118,7 +118,7 @@ def rotate_key(session: Session, **given: Any) -> None:
     "--public-key KEY",
     "New public key of the controller. Default: none yet (see grant-key).",
     "public_key",
-    type=read_public_key,
+    type=parse_public_key,
 )
 @options.write_options
 def revoke_controller(session: Session, controller: str, **given: Any) -> None:
@@ -143,7 +143,7 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
 
 @group.command("grant-key")
 @click.argument("controller", metavar="CONTROLLER")
-@click.argument("public_key", metavar="KEY", type=read_public_key)
+@click.argument("public_key", metavar="KEY", type=parse_public_key)
 @options.reason_option
 @options.write_options
 def grant_key(session: Session, **given: Any) -> None:

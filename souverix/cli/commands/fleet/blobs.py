@@ -14,7 +14,7 @@ from typing import IO, Any
 import click
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.bundle import new_file
+from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import NotIntact
 from souverix.cli.session import Session
@@ -96,7 +96,7 @@ def save(
             copyfileobj(buffer, sys.stdout.buffer)
         return
     advice = "choose another --out, or replace the file with --replace"
-    with new_file(Path(path), replace=replace, advice=advice) as file:
+    with create_file_atomically(Path(path), replace=replace, advice=advice) as file:
         fetch(session, request, file, max_bytes, stream)
     session.output.note(f"{digest} verified and written to {path}")
 

@@ -15,8 +15,8 @@ from google.protobuf.struct_pb2 import Value
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.compliance import NODE_FIELDS, compliance_text, nodes_of
-from souverix.cli.commands.federation.domains import fetch_domains, with_members
+from souverix.cli.commands.compliance import NODE_FIELDS, build_node_list_request, format_compliance
+from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
@@ -136,7 +136,7 @@ def get_drift(
                 )
             raise
     elif watch:
-        request = nodes_of(domains, domain, include_subtree, DRIFTING, selected)
+        request = build_node_list_request(domains, domain, include_subtree, DRIFTING, selected)
         if request.include_members:
             session.output.warn("a watch leaves out the members of clusters that live elsewhere")
         _watch(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
@@ -165,7 +165,7 @@ def _show_domains(
     limit: int,
     selected: Mapping[str, Any],
 ) -> None:
-    request = nodes_of(domains, domain, subtree, DRIFTING, selected)
+    request = build_node_list_request(domains, domain, subtree, DRIFTING, selected)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(
@@ -173,7 +173,9 @@ def _show_domains(
         )
         return
     if not session.output.rows_only:
-        show_table(session, DOMAIN_COLUMNS, [*map(with_members, domains.domains)], "no domains")
+        show_table(
+            session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains"
+        )
         session.output.line()
     worst_first = sorted(nodes_reply.nodes, key=lambda each: (-each.drift.score, each.id))
     note = "no node drifts" if domains.domains else "no node matches"
@@ -190,7 +192,7 @@ def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, An
         session.output.line()
         show_differences(session, node.drift)
         config = node.drift.config_drift
-        if text := compliance_text(node.drift):
+        if text := format_compliance(node.drift):
             session.output.note(f"compliance with the rules of its policies: {text}")
         if config.objects > len(config.details):
             more = config.objects - len(config.details)

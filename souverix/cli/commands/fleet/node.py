@@ -15,7 +15,7 @@ import rfc8785
 from google.protobuf.json_format import MessageToDict
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.compliance import compliance_text
+from souverix.cli.commands.compliance import format_compliance
 from souverix.cli.commands.fleet.drift import show_differences
 from souverix.cli.commands.fleet.history import event_columns, event_content, show_changes
 from souverix.cli.commands.fleet.nodes import NODES, health, last_seen, mode, trust_score
@@ -344,7 +344,7 @@ def _show_trust(session: Session, node: node_pb2.Node) -> None:
         line(f"  to accept it: souverixctl set node {node.id} {shlex.join(accepted)}")
     if node.supply_chain.hardware_caveat:
         line(f"hardware: {node.supply_chain.hardware_caveat}")
-    if compliance := compliance_text(node.drift):
+    if compliance := format_compliance(node.drift):
         line(f"compliance: {compliance}")
     if waiting := _waiting(node):
         line(f"waits for it: {waiting}")

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.federation.domains import fetch_domains, with_members
+from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, coloured, due, note_freshness, present_rows, show_table
@@ -94,7 +94,7 @@ def overview(
         _watch(session, domain, selected["node_filter"])
         return
     reply = fetch_domains(session, domain, limit, **selected)
-    present_rows(session, reply, COLUMNS, [*map(with_members, reply.domains)], "no domains")
+    present_rows(session, reply, COLUMNS, [*map(with_cluster_members, reply.domains)], "no domains")
     note_freshness(session, reply)
 
 
@@ -119,7 +119,7 @@ def _watch(session: Session, domain: str, node_filter: str | None) -> None:
         elif not reply.bookmark:
             domains.pop(reply.deleted or reply.changed.name, None)
             if reply.HasField("changed"):
-                domains[reply.changed.name] = with_members(reply.changed)
+                domains[reply.changed.name] = with_cluster_members(reply.changed)
             has_changed = True
         elif has_changed:
             parents_first = sorted(domains.values(), key=lambda domain: list(domain.path))
@@ -130,5 +130,5 @@ def _watch(session: Session, domain: str, node_filter: str | None) -> None:
 
 def _with_members(reply: domain_pb2.WatchDomainsResponse) -> domain_pb2.WatchDomainsResponse:
     if reply.changed.HasField("cluster_summary"):
-        reply.changed.CopyFrom(with_members(reply.changed))
+        reply.changed.CopyFrom(with_cluster_members(reply.changed))
     return reply

@@ -12,7 +12,7 @@ import click
 from souverix.agent.v1 import join_pb2
 from souverix.cli import options
 from souverix.cli.commands.config import save_context
-from souverix.cli.commands.federation.bundle import new_file
+from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.commands.trust.authority_files import make_directory, require_new
 from souverix.cli.session import Session, Verb
 from souverix.client.contexts import ContextsFile
@@ -124,7 +124,7 @@ def admit(session: Session, request: str, out: Path) -> None:
         token, message = read_request(lines)
     name = token.details.name
     if isinstance(message, join_pb2.JoinReplicaRequest):
-        with new_file(out) as file:
+        with create_file_atomically(out) as file:
             asyncio.run(ask_leader(token, message, file, WAIT_S))
         done, who = (
             f"replica {name} of {token.domain} is admitted",

@@ -14,7 +14,7 @@ import click
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.cli import options
-from souverix.cli.commands.federation.bundle import read_public_key
+from souverix.cli.commands.federation.bundle import parse_public_key
 from souverix.cli.commands.trust.authority_files import ask_passphrase
 from souverix.cli.errors import NotIntact
 from souverix.cli.requests import send
@@ -161,7 +161,7 @@ def chain(session: Session, out: Path | None) -> None:
 @option(
     "--root-key KEY",
     "Public key of a root, 64 hexadecimal digits. The chain must contain it.",
-    type=read_public_key,
+    type=parse_public_key,
 )
 def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     """Verify the order of a chain of roots and both signatures of each change, and show the roots.

@@ -11,7 +11,7 @@ from controller.features.nodes.clusters import members_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
-from souverix.cli.commands.federation.domains import with_members
+from souverix.cli.commands.federation.domains import with_cluster_members
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
@@ -127,7 +127,7 @@ async def test_a_cut_off_member_ages_its_cluster_and_has_a_sync_debt(tmp_path: P
         await top.clock.advance(seconds=120)
 
         found = await domains(top)
-        shown_s = with_members(found["c"]).as_of_time.seconds
+        shown_s = with_cluster_members(found["c"]).as_of_time.seconds
         assert shown_s == found["zone"].as_of_time.seconds < found["c"].as_of_time.seconds - 100
         (node,) = (
             await top.stub.ListNodes(
