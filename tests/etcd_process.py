@@ -8,8 +8,8 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from controller.eventlog.etcd.access import Password
-from controller.eventlog.etcd.program import release_series
+from controller.eventlog.etcd.access import EtcdPassword
+from controller.eventlog.etcd.program import detect_etcd_version
 from tests.conftest import find_program
 from tests.processes import ProcessStarter, RunningProcess, accepts_connections, free_port
 
@@ -61,14 +61,14 @@ class EtcdProcess:
     @property
     def series(self) -> tuple[int, int]:
         """The major and minor version."""
-        return release_series(str(self._binary))
+        return detect_etcd_version(str(self._binary))
 
     def etcdctl(self, *arguments: str) -> str:
         """Runs etcdctl as the operator, without TLS, and returns its output."""
         options = (f"--endpoints={self.endpoint}", "--dial-timeout=60s", "--command-timeout=60s")
         return _run("etcdctl", *options, *self._login, *arguments)
 
-    def require_password(self, prefix: str) -> Password:
+    def require_password(self, prefix: str) -> EtcdPassword:
         """Enables authentication. Returns a user who may only access the keys below `prefix`."""
         for command in (
             "user add root:example",
@@ -80,7 +80,7 @@ class EtcdProcess:
         ):
             self.etcdctl(*command.split())
         self._login = ["--user=root:example"]
-        return Password("souverix", "example")
+        return EtcdPassword("souverix", "example")
 
     def save_snapshot(self, name: str) -> None:
         """Saves a snapshot beside the data directory."""

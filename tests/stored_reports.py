@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from controller.eventlog.encoding import Chain
+from controller.eventlog.encoding import ChainVerifier
 from souverix.internal.v1 import event_pb2
 
 
@@ -30,7 +30,7 @@ def last_logged_report(data_dir: Path, node: str) -> int:
     rows = _query(
         data_dir / "log.sqlite", "SELECT log_offset, stored FROM commits ORDER BY log_offset"
     )
-    chain = Chain(0)
+    chain = ChainVerifier(0)
     lanes: dict[int, list[int]] = {}
     for row in rows:
         for run in event_pb2.Commit.FromString(chain.take(*row)[1]).runs:

@@ -1,4 +1,4 @@
-"""Runs long work in a process of its own, so that it does not delay calls."""
+"""Runs long tasks in a child process, so that they do not delay RPCs."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from controller.eventlog import die_with_parent
 
 
 class ChildFailed(OSError):
-    """The process ended with an error. The message is the last line that it printed about it."""
+    """The child process exited with an error. The message is the last line of its stderr."""
 
 
 async def run_module(module: str, *arguments: str, stdin: bytes = b"") -> bytes:
-    """Runs a Python module with these arguments and this input. Returns what it printed. Raises `ChildFailed`.
+    """Runs a Python module in a child process and returns its stdout. Raises `ChildFailed`.
 
-    The process ends when this one does, or when the call is cancelled.
+    The child is killed if this process exits or the call is cancelled.
     """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-I", die_with_parent.__file__, str(os.getpid()), sys.executable),

@@ -1,8 +1,8 @@
-"""Runs a program that the kernel kills when its parent dies.
+"""A wrapper script that executes a command which the kernel kills when the parent process dies.
 
-Arguments: `PARENT_PID PROGRAM ARGUMENTS...`. This script imports very little, because it runs at each start of the
-program. A hook in the parent's fork could do the same, but would be unsafe: other threads, such as gRPC's, may hold
-locks at that time.
+Usage: `PARENT_PID PROGRAM ARGUMENTS...`. Imports are kept to a minimum because the script runs on every launch. A
+`preexec_fn` in the parent could do the same job but would be unsafe: other threads, such as gRPC's, may hold locks
+during the fork.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ _PR_SET_PDEATHSIG = 1
 
 
 def run(parent_pid: int, command: list[str]) -> None:
-    """Replace this process by `command`. The kernel kills it when its parent dies (on Linux only).
+    """Replace this process with `command`, which is killed when the parent dies (Linux only).
 
-    Raises `OSError` if that cannot be arranged.
+    Raises `OSError` if the parent-death signal cannot be set.
     """
     if sys.platform == "linux":
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
             raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent_pid:
-        sys.exit("the parent is gone")
+        sys.exit("the parent process has already exited")
     os.execv(command[0], command)  # noqa: S606 - becoming the program is the purpose
 
 

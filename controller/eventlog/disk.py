@@ -1,4 +1,4 @@
-"""Tells whether a disk takes writes, and opens SQLite files for reading on a disk that does not."""
+"""Detects full or read-only disks, and opens SQLite files for reading on such disks."""
 
 from __future__ import annotations
 
@@ -12,35 +12,33 @@ from typing import NamedTuple
 
 MIB = 1024 * 1024
 
-#: A disk with less free space than this counts as full. The largest commit needs it, with everything written beside it.
-FULL_BYTES = 2 * MIB
+#: A disk with less free space is considered full. This covers the largest commit and its write overhead.
+MIN_FREE_DISK_BYTES = 2 * MIB
 
-_REFUSALS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG})
-_SQLITE_REFUSALS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
-_PRIMARY_CODE = 0xFF
+_UNWRITABLE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG})
+_UNWRITABLE_SQLITE_CODES = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
+_PRIMARY_CODE_MASK = 0xFF
 
 
 class DiskSpace(NamedTuple):
-    """The space on the disk that holds a path."""
+    """The capacity and free space of a file system."""
 
     free_bytes: int
     total_bytes: int
     read_only: bool
 
-    def refusal(self, min_free_bytes: int = FULL_BYTES) -> str:
-        """Return why the disk takes no writes, with the next step; empty if it does, and has `min_free_bytes` free."""
+    def refusal(self, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
+        """Return an error message if the disk is read-only or has less than `min_free_bytes` free, or else ""."""
         if self.read_only:
-            return "the file system is read-only: look for errors of the disk, then mount it for writing"
+            return "the file system is read-only: check the disk for errors, then remount it read-write"
         if self.free_bytes < min_free_bytes:
             free_mib, needed_mib = self.free_bytes // MIB, min_free_bytes // MIB
-            return (
-                f"the disk is full ({free_mib} MiB left, {needed_mib} are needed): make room on it"
-            )
+            return f"the disk is full ({free_mib} MiB free, {needed_mib} MiB required): free up disk space"
         return ""
 
 
-def space_at(path: Path) -> DiskSpace:
-    """Return the space on the disk of a directory, as available to normal users. Raises OSError."""
+def get_disk_space(path: Path) -> DiskSpace:
+    """Return the disk space that is available to unprivileged users at `path`. Raises OSError."""
     stats = os.statvfs(path)
     return DiskSpace(
         stats.f_bavail * stats.f_frsize,
@@ -49,29 +47,32 @@ def space_at(path: Path) -> DiskSpace:
     )
 
 
-def refusal_at(path: Path, min_free_bytes: int = FULL_BYTES) -> str:
-    """Return `DiskSpace.refusal` for the disk of a directory; empty if the disk cannot be checked."""
+def disk_unwritable_reason(path: Path, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
+    """Return why the disk at `path` is not writable, or "" if it is writable or cannot be checked."""
     try:
-        return space_at(path).refusal(min_free_bytes)
+        return get_disk_space(path).refusal(min_free_bytes)
     except OSError:
         return ""
 
 
-def is_refusal(error: Exception, directory: Path) -> bool:
-    """Return whether an error on opening a file means that the disk takes no writes. Quotas and limits count too."""
-    refused = primary_code(error) in _SQLITE_REFUSALS or getattr(error, "errno", None) in _REFUSALS
-    return refused or bool(refusal_at(directory))
+def is_unwritable_error(error: Exception, directory: Path) -> bool:
+    """Return whether opening a file failed because the disk is full, read-only, or over a quota or size limit."""
+    has_unwritable_code = (
+        primary_code(error) in _UNWRITABLE_SQLITE_CODES
+        or getattr(error, "errno", None) in _UNWRITABLE_ERRNOS
+    )
+    return has_unwritable_code or bool(disk_unwritable_reason(directory))
 
 
 def primary_code(error: Exception) -> int:
     """Return the primary code of a SQLite error, without the extended part."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-    return code & _PRIMARY_CODE
+    return code & _PRIMARY_CODE_MASK
 
 
 @contextmanager
-def closed_on_error(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
-    """Close a new connection if the block that prepares it fails."""
+def close_on_error(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+    """Close `connection` if the block raises an exception."""
     try:
         yield connection
     except BaseException:
@@ -79,27 +80,31 @@ def closed_on_error(connection: sqlite3.Connection) -> Iterator[sqlite3.Connecti
         raise
 
 
-def open_to_read(path: Path) -> sqlite3.Connection:
-    """Open a SQLite file for reading where nothing can be written beside it. Raises sqlite3.Error."""
+def open_read_only(path: Path) -> sqlite3.Connection:
+    """Open a SQLite file for reading without writing to its directory. Raises sqlite3.Error."""
     uri, journal = path.absolute().as_uri(), path.with_name(path.name + "-wal")
     has_journal = journal.exists() and journal.stat().st_size > 0
-    # Without a journal, the file is complete by itself. Any other connection would create an index file for a journal.
-    connection = _copied_with_journal(uri) if has_journal else _connect(f"{uri}?immutable=1")
-    with closed_on_error(connection):
+    # Without a write-ahead log, the file is self-contained. Open it as immutable, because any other mode would create a
+    # WAL index file.
+    connection = _copy_into_memory(uri) if has_journal else _connect(f"{uri}?immutable=1")
+    with close_on_error(connection):
         connection.execute("PRAGMA query_only = ON")
     return connection
 
 
-def _copied_with_journal(uri: str) -> sqlite3.Connection:
-    """Return a copy in memory. While a file is open in this way, no part of this process could write to it."""
-    with closed_on_error(_connect("file::memory:")) as copy:
+def _copy_into_memory(uri: str) -> sqlite3.Connection:
+    """Copy the database and its write-ahead log into memory.
+
+    Keeping the file itself open in this mode would prevent the process from writing to it later.
+    """
+    with close_on_error(_connect("file::memory:")) as copy:
         try:
             with closing(_connect(uri)) as file:
-                # With exclusive access, SQLite keeps the journal's index in memory.
+                # In exclusive mode, SQLite keeps the WAL index in memory.
                 file.execute("PRAGMA locking_mode = EXCLUSIVE")
                 file.backup(copy)
         except sqlite3.OperationalError:
-            # A read-only file system has no locks. SQLite then uses the existing index.
+            # A read-only file system does not allow exclusive locks. Fall back to the existing WAL index.
             with closing(_connect(f"{uri}?mode=ro")) as file:
                 file.backup(copy)
     return copy

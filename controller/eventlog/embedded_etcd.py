@@ -1,10 +1,10 @@
-"""Runs a local etcd process for a controller without configured etcd endpoints.
+"""Supervises an embedded etcd process for a controller that has no external etcd endpoints.
 
-This module starts, checks, restarts and stops etcd. etcd listens only on loopback and only with TLS, and it dies with
-the controller. As a member of the replicas' cluster (`membership.py`), it also listens for the other members.
+etcd serves clients only on loopback with mTLS, and exits with the controller. If it is a member of a cluster formed by
+the replicas (`membership.py`), it also listens for peer traffic.
 
-etcd must write snapshots often: it keeps all requests since the last one in memory, and ours may have 1 MiB each. Old
-revisions, most of them of the log's head, are compacted by their number.
+Snapshots must be frequent, because etcd keeps all requests since the last snapshot in memory and a commit can be 1 MiB.
+Old revisions, most of which belong to the head key, are removed by revision-based auto-compaction.
 """
 
 from __future__ import annotations
@@ -22,45 +22,45 @@ from pathlib import Path
 from typing import Self
 
 from controller.eventlog import die_with_parent
-from controller.eventlog.disk import refusal_at
-from controller.eventlog.errors import LogRefused, LogUnavailable
-from controller.eventlog.etcd.access import Access, TlsFiles
+from controller.eventlog.disk import disk_unwritable_reason
+from controller.eventlog.errors import LogRequestRejected, LogUnavailable
+from controller.eventlog.etcd.access import EtcdAccess, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
-from controller.eventlog.etcd.program import etcd_environment, find_etcd, release_series
+from controller.eventlog.etcd.program import detect_etcd_version, etcd_environment, find_etcd
 from controller.eventlog.membership import ClusterMember, Membership
 from souverix.tasks import restart_on_failure, spawn
 
 START_TIMEOUT_S = 30.0
-"""Time limit for etcd to become healthy. After a crash, it needs seconds to replay a large log."""
+"""Timeout for etcd to become healthy. Replaying a large write-ahead log after a crash takes several seconds."""
 MEMBER_START_TIMEOUT_S = 200.0
-"""The same for a member of a cluster, which waits for the majority, and may have to receive the whole store."""
+"""Startup timeout for a cluster member, which must wait for a quorum and may have to receive a full snapshot."""
 START_ATTEMPTS = 3
-"""Number of attempts to start, each with other ports."""
-HEALTH_PAUSE_S = 0.05
-"""Pause between two health checks."""
+"""Number of start attempts. Each attempt uses different ports."""
+HEALTH_CHECK_INTERVAL_S = 0.05
+"""Interval between health checks."""
 STOP_TIMEOUT_S = 5.0
-"""Time limit for a normal stop. Then etcd is killed, which it survives as well."""
-RESTART_PAUSE_S = 0.1
-MAX_RESTART_PAUSE_S = 10.0
-"""Pauses before restarts double up to this, so that a broken disk does not cause a busy loop."""
+"""Timeout for a graceful shutdown, after which etcd is killed. etcd recovers safely from being killed."""
+INITIAL_RESTART_DELAY_S = 0.1
+MAX_RESTART_DELAY_S = 10.0
+"""Maximum restart backoff. The backoff prevents a tight crash loop on a broken disk."""
 STABLE_AFTER_S = 30.0
-"""If etcd ran for this long before it died, the pauses start again with the shortest one."""
+"""The restart backoff is reset if etcd ran for at least this long."""
 SNAPSHOT_COUNT = 2_000
-"""Requests between two snapshots. etcd keeps these and 5,000 more in memory."""
+"""Number of requests between snapshots. etcd keeps these requests, plus another 5,000, in memory."""
 RETAINED_FILES = 2
-"""Number of old write-ahead log files (64 MB each) and snapshots that etcd keeps beside those in use. A restart after a
-crash reads only those in use. Members that lag behind get a snapshot.
+"""Number of old write-ahead log files (64 MB each) and snapshots to retain. Crash recovery does not need them, and
+lagging members catch up from a snapshot.
 """
 RETAINED_REVISIONS = 10_000
-"""Number of revisions that a watch may lag behind before it must read pages instead."""
+"""Number of revisions that a watch can fall behind before it has to catch up with range reads."""
 QUOTA_BYTES = 8 * 1024**3
-"""File size at which etcd refuses writes: the largest that etcd recommends."""
-OUTPUT_BYTES = 4 * 1024 * 1024
-"""If etcd's output file is larger than this, a start begins a new file and keeps one old one."""
+"""Database size at which etcd rejects writes. This is etcd's recommended maximum."""
+MAX_OUTPUT_BYTES = 4 * 1024 * 1024
+"""etcd's output file is rotated at startup if it exceeds this size. One old file is kept."""
 OUTPUT_TAIL_LINES = 5
-"""Number of lines of etcd's output that an error quotes."""
+"""Number of lines of etcd output to include in error messages."""
 
 _log = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ class EmbeddedEtcd:
 
     @property
     def pid(self) -> int | None:
-        """The process id; None while etcd is not running."""
+        """The process ID, or None while etcd is not running."""
         return self._process.pid if self._process is not None else None
 
     async def __aenter__(self) -> Self:
@@ -93,34 +93,37 @@ class EmbeddedEtcd:
         await self.close()
 
     @property
-    def access(self) -> Access:
-        """How to reach etcd. The endpoint stays the same when etcd restarts."""
-        return Access(endpoints=(f"127.0.0.1:{self._client_port}",), tls=self._tls)
+    def access(self) -> EtcdAccess:
+        """The client connection settings. The endpoint does not change when etcd restarts."""
+        return EtcdAccess(endpoints=(f"127.0.0.1:{self._client_port}",), tls=self._tls)
 
     async def start(self) -> None:
         """Start etcd and wait until it is healthy.
 
-        Call this in the main thread: the kernel treats the end of the starting thread as the end of the parent. Raises
-        LogRefused if the program is missing or unsupported, LogUnavailable if it does not start.
+        Must be called from the main thread, because the kernel sends the parent-death signal when the spawning thread
+        exits. Raises LogRequestRejected if the binary is missing or unsupported, and LogUnavailable if etcd fails to
+        start.
         """
-        program = await asyncio.to_thread(find_etcd, self._binary)
-        if refusal := refusal_at(self._directory.parent):
-            raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {refusal}")
+        executable = await asyncio.to_thread(find_etcd, self._binary)
+        if reason := disk_unwritable_reason(self._directory.parent):
+            raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {reason}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
             tls, member = self._directory / "tls", self._member
             self._tls = (
-                member.membership.issue(member.address, tls) if member else make_certificates(tls)
+                member.membership.issue(member.address, tls) if member else create_certificates(tls)
             )
         except OSError as error:
-            raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
+            raise LogRequestRejected(
+                f"failed to create certificates for embedded etcd: {error}"
+            ) from error
         if member is not None:
-            self._member_environment = await asyncio.to_thread(_member_environment, program)
-            _log.info("waiting for a majority of etcd's members", extra={"member": member.address})
+            self._member_environment = await asyncio.to_thread(_member_environment, executable)
+            _log.info("waiting for etcd quorum", extra={"member": member.address})
         for attempt in range(1, START_ATTEMPTS + 1):
-            self._client_port, self._peer_port = _free_ports()
+            self._client_port, self._peer_port = _find_free_ports()
             try:
-                await self._until_healthy(await self._launch(program))
+                await self._until_healthy(await self._launch(executable))
                 break
             except LogUnavailable:
                 await self.close()
@@ -131,10 +134,10 @@ class EmbeddedEtcd:
                 await self.close()
                 raise
         self._supervisor = spawn(
-            restart_on_failure(lambda: self._supervise(program)), on_failure=None
+            restart_on_failure(lambda: self._supervise(executable)), on_failure=None
         )
         if member is not None and member.membership.founding_token:
-            # If the data is lost, the member must not found the cluster a second time.
+            # Clear the token, so that the member does not bootstrap a second cluster if its data is lost.
             replace(member.membership, founding_token="").write(self._directory)
         _log.info(
             "no etcd endpoints configured; started embedded etcd at 127.0.0.1:%d, data in %s",
@@ -143,7 +146,7 @@ class EmbeddedEtcd:
         )
 
     async def close(self) -> None:
-        """Stop etcd and wait until it has ended."""
+        """Stop etcd and wait for it to exit."""
         if self._supervisor is not None:
             self._supervisor.cancel()
             with suppress(asyncio.CancelledError):
@@ -161,8 +164,8 @@ class EmbeddedEtcd:
                 process.kill()
             await process.wait()
 
-    async def _supervise(self, program: str) -> None:
-        backoff = RetryBackoff(RESTART_PAUSE_S, MAX_RESTART_PAUSE_S)
+    async def _supervise(self, executable: str) -> None:
+        backoff = RetryBackoff(INITIAL_RESTART_DELAY_S, MAX_RESTART_DELAY_S)
         while True:
             started_s = time.monotonic()
             process = self._process
@@ -174,23 +177,23 @@ class EmbeddedEtcd:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
             try:
-                await self._launch(program)
+                await self._launch(executable)
             except OSError as error:
                 _log.warning("failed to start embedded etcd: %s", error)
             else:
                 _log.info("restarted embedded etcd")
 
-    async def _launch(self, program: str) -> asyncio.subprocess.Process:
-        if self._output_path.exists() and self._output_path.stat().st_size > OUTPUT_BYTES:
+    async def _launch(self, executable: str) -> asyncio.subprocess.Process:
+        if self._output_path.exists() and self._output_path.stat().st_size > MAX_OUTPUT_BYTES:
             self._output_path.replace(self._output_path.with_suffix(".log.1"))
-        # Use a file, not a pipe: etcd must not wait for us to read.
+        # Use a file rather than a pipe, so that etcd never blocks on its output.
         with self._output_path.open("ab") as output:
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-I",
                 die_with_parent.__file__,
                 str(os.getpid()),
-                *self._command(program),
+                *self._command(executable),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -198,22 +201,22 @@ class EmbeddedEtcd:
             )
         return self._process
 
-    def _command(self, program: str) -> list[str]:
-        client = f"https://127.0.0.1:{self._client_port}"
-        peer = f"https://127.0.0.1:{self._peer_port}"
+    def _command(self, executable: str) -> list[str]:
+        client_url = f"https://127.0.0.1:{self._client_port}"
+        peer_url = f"https://127.0.0.1:{self._peer_port}"
         tls = self._directory / "tls"
-        alone = [
+        single_member_flags = [
             "--name=embedded",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster=embedded={peer}",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster=embedded={peer_url}",
         ]
         return [
-            program,
-            *(self._member.flags() if self._member else alone),
+            executable,
+            *(self._member.flags() if self._member else single_member_flags),
             f"--data-dir={self._directory / 'data'}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
+            f"--listen-client-urls={client_url}",
+            f"--advertise-client-urls={client_url}",
             f"--cert-file={tls / 'cert.pem'}",
             f"--key-file={tls / 'key.pem'}",
             f"--trusted-ca-file={tls / 'ca.pem'}",
@@ -233,23 +236,23 @@ class EmbeddedEtcd:
         ]
 
     async def _until_healthy(self, process: asyncio.subprocess.Process) -> None:
-        healthy = asyncio.create_task(self._poll_health())
-        ended = asyncio.create_task(process.wait())
+        health_task = asyncio.create_task(self._poll_health())
+        exit_task = asyncio.create_task(process.wait())
         timeout_s = MEMBER_START_TIMEOUT_S if self._member else START_TIMEOUT_S
         try:
             await asyncio.wait(
-                {healthy, ended}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
+                {health_task, exit_task}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
-            if not healthy.done():
+            if not health_task.done():
                 raise LogUnavailable(
-                    f"embedded etcd {'exited' if ended.done() else 'did not start'}; "
-                    f"it says: {self._last_output()}"
+                    f"embedded etcd {'exited' if exit_task.done() else 'did not start'}; last output: "
+                    f"{self._last_output()}"
                 )
-            healthy.result()
+            health_task.result()
         finally:
-            for task in (healthy, ended):
+            for task in (health_task, exit_task):
                 task.cancel()
-            await asyncio.gather(healthy, ended, return_exceptions=True)
+            await asyncio.gather(health_task, exit_task, return_exceptions=True)
 
     async def _poll_health(self) -> None:
         while True:
@@ -258,32 +261,33 @@ class EmbeddedEtcd:
                 async with Etcd(replace(self.access, accept_lossy_versions=True)) as etcd:
                     if (await etcd.status()).leader:
                         return
-            await asyncio.sleep(HEALTH_PAUSE_S)
+            await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
     def _last_output(self) -> str:
         try:
             with self._output_path.open(errors="replace") as output:
                 lines = deque(output, maxlen=OUTPUT_TAIL_LINES)
         except OSError as error:
-            return f"nothing ({error})"
+            return f"unavailable ({error})"
         return " | ".join(line.strip() for line in lines) or "nothing"
 
 
-def _member_environment(program: str) -> dict[str, str]:
-    # A member may connect from another address than the one at which it is reached. etcd 3.6 renamed this option.
-    prefix = "ETCD" if release_series(program) >= (3, 6) else "ETCD_EXPERIMENTAL"
+def _member_environment(executable: str) -> dict[str, str]:
+    # A peer's source address may differ from its advertised address, so skip the SAN check. etcd 3.6 renamed this
+    # option.
+    prefix = "ETCD" if detect_etcd_version(executable) >= (3, 6) else "ETCD_EXPERIMENTAL"
     return {"NO_PROXY": "*", f"{prefix}_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true"}
 
 
-def _free_ports() -> tuple[int, int]:
+def _find_free_ports() -> tuple[int, int]:
     with socket.socket() as first, socket.socket() as second:
         for probe in (first, second):
             probe.bind(("127.0.0.1", 0))
         return first.getsockname()[1], second.getsockname()[1]
 
 
-def make_certificates(directory: Path) -> TlsFiles:
-    """Creates a CA, whose key is not stored, and one certificate for client and server. Replaces earlier files.
+def create_certificates(directory: Path) -> TlsFiles:
+    """Creates a throwaway CA and a certificate for both client and server use, replacing any existing files.
 
     Only users who can read `directory` can connect to etcd. The certificates do not expire, because a controller can
     run for years. Raises `OSError`.

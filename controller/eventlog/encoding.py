@@ -1,9 +1,8 @@
-"""The stored form of heads and commits, which is the same in every adapter.
+"""The storage encoding of heads and commits, shared by all log adapters.
 
-A stored commit is `hash before it ‖ commit bytes`. The hash after it is the SHA-256 of that whole value. So a chain can
-be verified from any offset on, and each stored commit contains the hash before it. A stored head is a format byte, the
-next offset (8 bytes, big-endian), the hash and the nonce. Heads are compared byte by byte, so one condition covers
-offset, chain and nonce.
+A stored commit is `previous hash ‖ commit bytes`, and the next hash is the SHA-256 of that whole value. The chain can
+therefore be verified from any offset. A stored head consists of a format byte, the next offset (8 bytes, big-endian),
+the hash and the nonce. Heads are compared byte by byte, so a single comparison covers the offset, hash and nonce.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import struct
 
-from controller.eventlog.errors import LogCorrupt, LogRefused
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, CommitAt, Head
 
 _HEAD = struct.Struct(f">BQ{HASH_BYTES}s{NONCE_BYTES}s")
@@ -24,16 +23,18 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_head(stored: bytes) -> Head:
-    """Return the head from its stored form. Raises LogRefused for a log of an older format, and LogCorrupt."""
+    """Parse a stored head. Raises LogRequestRejected for an older format, and LogCorrupt if it is malformed."""
     if len(stored) == _HEAD.size and 0 < stored[0] < _HEAD_FORMAT:
-        raise LogRefused(
-            f"the log has format {stored[0]} of a pre-release build, but this build reads format {_HEAD_FORMAT}; it "
-            "was not changed. Run the build that wrote it, or set the controller up again with another log.prefix"
+        raise LogRequestRejected(
+            f"the log uses format {stored[0]} from a pre-release build, but this build requires "
+            f"format {_HEAD_FORMAT}; the log was not modified. Run the build that wrote it, or set up "
+            "the controller again with a different log.prefix"
         )
     if len(stored) != _HEAD.size or stored[0] != _HEAD_FORMAT:
         raise LogCorrupt(
-            f"the log's head is unreadable ({len(stored)} bytes, expected {_HEAD.size} of format "
-            f"{_HEAD_FORMAT}); was it written by a newer release, or is the prefix someone else's?"
+            f"failed to parse the log head ({len(stored)} bytes, expected {_HEAD.size} bytes in "
+            f"format {_HEAD_FORMAT}); it may have been written by a newer release or by another "
+            "application that uses the same prefix"
         )
     _, next_offset, chain_hash, nonce = _HEAD.unpack(stored)
     return Head(next_offset, chain_hash, nonce)
@@ -44,26 +45,30 @@ def encode_commit(hash_before: bytes, commit: bytes) -> bytes:
     return hash_before + commit
 
 
-def hash_before_in(stored: bytes) -> bytes:
-    """Return the chain's hash before a stored commit."""
+def extract_previous_hash(stored: bytes) -> bytes:
+    """Return the chain hash that precedes a stored commit."""
     return stored[:HASH_BYTES]
 
 
-class Chain:
-    """Verifies stored commits one after the other, from a given offset on."""
+class ChainVerifier:
+    """Verifies the hash chain of consecutive stored commits, starting at a given offset."""
 
     def __init__(self, next_offset: int) -> None:
         self.next_offset = next_offset
         self._hash: bytes | None = None
 
     def take(self, offset: int, stored: bytes) -> CommitAt:
-        """Return the commit at `offset`. Raises LogCorrupt if it is not the next one, or breaks the chain."""
+        """Verify and decode the next commit. Raises LogCorrupt if it is out of sequence or breaks the hash chain."""
         if offset != self.next_offset:
-            raise LogCorrupt(f"commit {self.next_offset} is missing: found {offset} in its place")
+            raise LogCorrupt(
+                f"commit {self.next_offset} is missing: the next stored commit is {offset}"
+            )
         if len(stored) < HASH_BYTES:
-            raise LogCorrupt(f"commit {offset} is unreadable: {len(stored)} bytes")
-        if self._hash is not None and hash_before_in(stored) != self._hash:
-            raise LogCorrupt(f"the chain breaks at commit {offset}: it belongs to another history")
+            raise LogCorrupt(f"commit {offset} is truncated ({len(stored)} bytes)")
+        if self._hash is not None and extract_previous_hash(stored) != self._hash:
+            raise LogCorrupt(
+                f"hash chain mismatch at commit {offset}: the commit belongs to a different history"
+            )
         self.next_offset = offset + 1
         self._hash = hashlib.sha256(stored).digest()
         return offset, stored[HASH_BYTES:]

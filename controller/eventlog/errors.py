@@ -1,25 +1,25 @@
-"""The errors of the event log, grouped by who must act.
+"""Event log errors, classified by how they must be handled.
 
-Adapters translate the errors of their store into these, so that callers do not depend on the store.
+Adapters translate store-specific errors into these types, so that callers do not depend on the store.
 """
 
 from __future__ import annotations
 
 
 class LogError(Exception):
-    """Base class of all errors of the log."""
+    """Base class for event log errors."""
 
 
 class Fenced(LogError):
-    """This replica no longer holds the leadership and must step down; nothing was written."""
+    """This replica is no longer the leader and must step down. Nothing was written."""
 
 
 class HeadMoved(LogError):
-    """The log does not end, or start, where the caller expected. Nothing was written: read what is new first."""
+    """The log's head or start is not at the expected position. Nothing was written; catch up before retrying."""
 
 
 class LogUnavailable(LogError):
-    """The store cannot be reached, or has no room. Nothing was written; the call may be repeated later."""
+    """The store is unreachable or out of space. Nothing was written, and the request can be retried."""
 
 
 class LogReplaced(LogUnavailable):
@@ -27,11 +27,11 @@ class LogReplaced(LogUnavailable):
 
 
 class OutcomeUnknown(LogError):
-    """A commit may or may not be stored, and the store did not answer in time.
+    """The store did not respond in time, so the commit may or may not have been stored.
 
-    The writer must not report a failure. It must step down, or append the identical bytes at the identical head again:
-    only the answer to such an append is final. If a read does not show the commit, this proves nothing, because the
-    store may still hold it in a queue.
+    The writer must not report a failure. It must either step down, or retry with identical bytes at the same head until
+    it gets a definite response. A read that does not return the commit proves nothing, because the request may still be
+    queued in the store.
     """
 
 
@@ -40,27 +40,32 @@ class CommitTooLarge(LogError):
 
 
 class LogCorrupt(LogError):
-    """The stored data contradicts itself: a gap, a broken chain, an unreadable head. An operator must act."""
+    """The stored data is inconsistent (a gap, a broken hash chain or a malformed head). Requires operator action."""
 
 
-class LogRefused(LogError):
-    """The store refuses access (credentials, permission, version). An operator must act; nothing was written."""
+class LogRequestRejected(LogError):
+    """The store rejected the request (credentials, permissions or version).
+
+    Nothing was written. Requires operator action.
+    """
 
 
 class LogLost(LogError):
-    """The log that this replica knows is not in the store, and no peer can refill it. An operator must act."""
+    """This replica's log is missing from the store and cannot be recovered from a peer. Requires operator action."""
 
 
 class Trimmed(LogError):
-    """The store holds the log only from `start_offset` on. Earlier commits are in the archive.
+    """The requested commit precedes `start_offset` and has been moved from the store to the archive.
 
-    Only code that reads a store directly gets this error. It must read the archive instead.
+    Only code that reads the store directly sees this error, and it must fall back to the archive.
     """
 
     def __init__(self, start_offset: int) -> None:
-        super().__init__(f"the store holds commits from {start_offset} on; read the archive")
+        super().__init__(
+            f"commits before offset {start_offset} have been moved from the store to the archive"
+        )
         self.start_offset = start_offset
 
 
 class HashUnknown(LogError):
-    """Old events were removed from this part of the log, so the chain's hash cannot be computed there."""
+    """The chain hash at this offset cannot be computed, because expired events were pruned from its segment."""

@@ -1,14 +1,14 @@
-"""Copies a log into a prefix of etcd, where nobody can open it until it is complete.
+"""Imports a log into an etcd key prefix. The log cannot be opened until the import is complete.
 
-A prefix that has a start but no head is refused by every release. So the start is written first, and the head last.
+Controllers reject a prefix that has a start key but no head key, so the start is written first and the head last.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from controller.eventlog.encoding import Chain, encode_commit, encode_head
-from controller.eventlog.errors import LogCorrupt, LogRefused
+from controller.eventlog.encoding import ChainVerifier, encode_commit, encode_head
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected
 from controller.eventlog.etcd.client import (
     Etcd,
     created_at,
@@ -17,18 +17,18 @@ from controller.eventlog.etcd.client import (
     put,
     value_is,
 )
-from controller.eventlog.etcd_layout import Layout, as_log_errors
+from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, StoredLog, hash_after
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
-#: Most commits in one transaction. By default, etcd allows 128 operations.
+#: Maximum number of commits per transaction. By default, etcd allows 128 operations.
 BATCH_COMMITS = 120
 
 
-class EtcdImport:
-    """The import of one log. Its methods raise `LogError`, and may be repeated."""
+class EtcdImporter:
+    """Imports one log into etcd. All methods are safe to retry and can raise `LogError`."""
 
-    def __init__(self, etcd: Etcd, layout: Layout) -> None:
+    def __init__(self, etcd: Etcd, layout: KeyLayout) -> None:
         self._etcd = etcd
         self._layout = layout
 
@@ -39,15 +39,22 @@ class EtcdImport:
         token: int,
         progress: Callable[[int], None],
     ) -> Head:
-        """Copies a log that nobody writes, and verifies the copy. Returns its head.
+        """Copies a log into etcd, verifies the copy, and returns its head.
 
-        `token` is the last fencing token of the source. `progress` is called with numbers of commits. Raises
-        `LogRefused` if the prefix has another log, and `LogCorrupt` if the copy differs.
+        Args:
+            source: The log to copy. It must not be written to during the copy.
+            records: The leader's metadata records, by name.
+            token: The source's last fencing token.
+            progress: Called after each batch with the number of commits in the batch.
+
+        Raises:
+            LogRequestRejected: If the prefix contains a different log.
+            LogCorrupt: If the copy differs from the source.
         """
         layout, claim = self._layout, source.identity.encode()
         start, head = await source.start(), await source.head()
         await self._claim(claim, start)
-        # An earlier attempt may have copied other parts.
+        # Remove any leftovers from an earlier attempt.
         await self._write(
             claim,
             delete_range(layout.commits, layout.commit(start.next_offset)),
@@ -57,18 +64,20 @@ class EtcdImport:
         )
         for name, record in records.items():
             await self._write(claim, put(layout.records + name.encode(), record))
-        copied = start
-        while commits := await source.read(copied.next_offset, MAX_COMMIT_BYTES):
-            for batch in _batches(commits):
-                copied = await self._copy_batch(claim, copied, batch)
+        copied_head = start
+        while commits := await source.read(copied_head.next_offset, MAX_COMMIT_BYTES):
+            for batch in _split_batches(commits):
+                copied_head = await self._copy_batch(claim, copied_head, batch)
                 progress(len(batch))
-        if copied != head:
-            raise LogCorrupt(f"the copy does not come to the log's hash at {head.next_offset}")
+        if copied_head != head:
+            raise LogCorrupt(
+                f"the copied log does not match the source log's hash at offset {head.next_offset}"
+            )
         await self._write(claim, put(layout.incoming, claim + encode_head(head)))
         return head
 
     async def publish(self, source_identity: str, start: Head, head: Head) -> bool:
-        """Makes a verified copy the log of the prefix. Returns False if no such copy waits."""
+        """Activates a verified copy by writing its head. Returns False if no matching copy is pending."""
         layout = self._layout
         writes = [put(layout.head, encode_head(head)), delete_range(layout.incoming, b"")]
         if not start.next_offset:
@@ -78,28 +87,30 @@ class EtcdImport:
             return (await self._etcd.txn([created_at(layout.head, 0), verified], writes)).succeeded
 
     async def _claim(self, claim: bytes, start: Head) -> None:
-        """Takes the prefix, if it is empty or has an unfinished copy of the same store."""
+        """Claims the prefix, which must be empty or contain an unfinished copy of the same store."""
         layout = self._layout
         with as_log_errors():
             await self._etcd.open()
-            earlier = (await self._etcd.range(layout.incoming)).kvs
-            free = [created_at(layout.head, 0)]
-            if earlier and earlier[0].value.startswith(claim):
-                is_ours = True
-                free.append(value_is(layout.incoming, earlier[0].value))
+            existing_claim = (await self._etcd.range(layout.incoming)).kvs
+            conditions = [created_at(layout.head, 0)]
+            if existing_claim and existing_claim[0].value.startswith(claim):
+                can_claim = True
+                conditions.append(value_is(layout.incoming, existing_claim[0].value))
             else:
-                found = await self._etcd.range(layout.commits, prefix_end(layout.commits), limit=1)
-                is_ours = not found.kvs
-                free += [created_at(layout.incoming, 0), created_at(layout.start, 0)]
+                existing_commits = await self._etcd.range(
+                    layout.commits, prefix_end(layout.commits), limit=1
+                )
+                can_claim = not existing_commits.kvs
+                conditions += [created_at(layout.incoming, 0), created_at(layout.start, 0)]
             writes = [put(layout.incoming, claim), put(layout.start, encode_head(start))]
-            if not (is_ours and (await self._etcd.txn(free, writes)).succeeded):
-                raise LogRefused(
-                    f"{layout.prefix} in etcd holds another log, or another copy of this one; nothing was changed. "
-                    "Choose another log.prefix"
+            if not (can_claim and (await self._etcd.txn(conditions, writes)).succeeded):
+                raise LogRequestRejected(
+                    f"etcd prefix {layout.prefix} already contains a different log or another copy of "
+                    "this log; nothing was changed. Choose a different log.prefix"
                 )
 
     async def _copy_batch(self, claim: bytes, before: Head, batch: Sequence[CommitAt]) -> Head:
-        """Writes commits, and reads them back. Returns the head that follows from what was read."""
+        """Writes a batch of commits, reads it back for verification, and returns the resulting head."""
         layout, chain_hash, writes = self._layout, before.hash, []
         for offset, commit in batch:
             writes.append(put(layout.commit(offset), encode_commit(chain_hash, commit)))
@@ -108,23 +119,29 @@ class EtcdImport:
         first, end = before.next_offset, before.next_offset + len(batch)
         with as_log_errors():
             stored = (await self._etcd.range(layout.commit(first), layout.commit(end))).kvs
-        chain, head = Chain(first), before
-        for each in stored:
-            head = head.after(chain.take(layout.offset_of(each.key), each.value)[1])
+        chain, head = ChainVerifier(first), before
+        for kv in stored:
+            head = head.after(chain.take(layout.offset_of(kv.key), kv.value)[1])
         if head != Head(end, chain_hash, before.nonce):
-            raise LogCorrupt(f"etcd returns other commits than it was given, from {first} on")
+            raise LogCorrupt(
+                f"failed to verify the commits copied to etcd, starting at offset {first}"
+            )
         return head
 
     async def _write(self, claim: bytes, *writes: pb.RequestOp) -> None:
-        """Raises `LogRefused` if the prefix is not ours any more."""
+        """Applies `writes` atomically. Raises `LogRequestRejected` if this import no longer owns the prefix."""
         layout = self._layout
         with as_log_errors():
             reply = await self._etcd.txn(
                 [created_at(layout.head, 0), value_is(layout.incoming, claim)], writes
             )
         if not reply.succeeded:
-            raise LogRefused(f"somebody else has changed {layout.prefix} in etcd during the move")
+            raise LogRequestRejected(
+                f"another process modified etcd prefix {layout.prefix} during the move"
+            )
 
 
-def _batches(commits: Sequence[CommitAt]) -> Iterator[Sequence[CommitAt]]:
-    return (commits[at : at + BATCH_COMMITS] for at in range(0, len(commits), BATCH_COMMITS))
+def _split_batches(commits: Sequence[CommitAt]) -> Iterator[Sequence[CommitAt]]:
+    return (
+        commits[start : start + BATCH_COMMITS] for start in range(0, len(commits), BATCH_COMMITS)
+    )

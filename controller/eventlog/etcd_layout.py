@@ -1,38 +1,38 @@
-"""The log's keys in etcd, and the translation of etcd's errors into errors of the log."""
+"""The event log's key layout in etcd, and the mapping from etcd errors to log errors."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from controller.eventlog.errors import LogCorrupt, LogRefused, LogReplaced, LogUnavailable
-from controller.eventlog.etcd.errors import EtcdError, EtcdRefused, OtherCluster
+from controller.eventlog.errors import LogCorrupt, LogReplaced, LogRequestRejected, LogUnavailable
+from controller.eventlog.etcd.errors import ClusterMismatch, EtcdError, EtcdRequestRejected
 
 
-class Layout:
-    """Keys below one prefix. Offsets have 16 hex digits, so that keys sort by offset."""
+class KeyLayout:
+    """The etcd keys of one log. Offsets are encoded as 16 hex digits, so that keys sort by offset."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        #: Bound to the leader's lease; its create_revision, added to the base, is the fencing token.
+        #: Attached to the leader's lease. The fencing token is this key's create_revision plus the token base.
         self.leadership = f"{prefix}/leadership".encode()
-        #: The last fencing token of the store from which the log has moved here; absent if it has not.
+        #: The last fencing token of the previous store. Exists only if the log was moved here.
         self.token_base = f"{prefix}/token-base".encode()
-        #: Names the store from which a log is being copied here.
+        #: The identity of the source store while a log is being imported.
         self.incoming = f"{prefix}/incoming".encode()
-        #: Where the log ends.
+        #: The position after the last commit.
         self.head = f"{prefix}/head".encode()
-        #: Where etcd's part of the log begins; absent if that is the first commit.
+        #: The position of the first commit in etcd. Absent if the log has never been trimmed.
         self.start = f"{prefix}/start".encode()
-        #: Prefix of the keys that tell how far each replica has archived the log.
+        #: Prefix for each replica's archived offset.
         self.archived = f"{prefix}/archived/".encode()
-        #: Prefix of the records that leaders leave to their successors.
+        #: Prefix for the metadata records that a leader stores for its successors.
         self.records = f"{prefix}/records/".encode()
-        #: Prefix of the keys that tell where each replica is reached.
+        #: Prefix for each replica's addresses.
         self.replicas = f"{prefix}/replicas/".encode()
-        #: Prefix of the leased keys of the replicas that are up.
+        #: Prefix for the replicas' liveness keys, which are attached to leases.
         self.alive = f"{prefix}/alive/".encode()
-        #: Prefix of all commits.
+        #: Prefix for the commits.
         self.commits = f"{prefix}/log/".encode()
 
     def commit(self, offset: int) -> bytes:
@@ -44,28 +44,30 @@ class Layout:
         return f"{self.prefix}/incarnation/{cluster_id:016x}".encode()
 
     def offset_of(self, key: bytes) -> int:
-        """Return the offset of a commit's key. Raises LogCorrupt."""
+        """Parse the offset from a commit key. Raises LogCorrupt."""
         digits = key[len(self.commits) :]
         try:
             offset = int(digits, 16)
         except ValueError:
             offset = -1
         if offset < 0 or b"%016x" % offset != digits or not key.startswith(self.commits):
-            raise LogCorrupt(f"{key!r} does not belong among the commits; remove it")
+            raise LogCorrupt(
+                f"unexpected etcd key {key!r} in the log's commit range; delete the key"
+            )
         return offset
 
 
 @contextmanager
 def as_log_errors() -> Iterator[None]:
-    """Translate etcd's errors: permanent refusals to LogRefused, all others to LogUnavailable.
+    """Translate permanent etcd errors to LogRequestRejected, and all others to LogUnavailable.
 
-    Do not use this for writes whose outcome matters: they must resolve an unknown outcome themselves.
+    Do not use this for writes whose outcome matters. Such writes must resolve an unknown outcome themselves.
     """
     try:
         yield
-    except EtcdRefused as error:
-        raise LogRefused(str(error)) from error
-    except OtherCluster as error:
+    except EtcdRequestRejected as error:
+        raise LogRequestRejected(str(error)) from error
+    except ClusterMismatch as error:
         raise LogReplaced(str(error)) from error
     except EtcdError as error:
         raise LogUnavailable(str(error)) from error

@@ -12,7 +12,7 @@ from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     Compacted,
     EtcdError,
-    EtcdRefused,
+    EtcdRequestRejected,
     EtcdUnavailable,
     OutcomeUnknown,
 )
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class EtcdLeadershipLease:
-    """A leadership held through an etcd lease that is kept alive in the background."""
+    """Leadership backed by an etcd lease that is renewed in the background."""
 
     def __init__(self, lease: Lease, leadership: Leadership) -> None:
         self.leadership = leadership
@@ -33,7 +33,7 @@ class EtcdLeadershipLease:
 
     @property
     def valid(self) -> bool:
-        """Whether the lease is certainly valid."""
+        """Whether the lease is guaranteed to be valid."""
         return self._lease.valid
 
     async def lost(self) -> None:
@@ -41,29 +41,29 @@ class EtcdLeadershipLease:
         await self._lease.lost()
 
     async def release(self) -> None:
-        """Give up the leadership at once. If etcd cannot be reached, the lease expires by itself."""
+        """Resign immediately. If etcd is unreachable, the lease expires after its TTL."""
         await _revoke(self._lease)
 
 
 async def campaign(
     etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int = 0
 ) -> EtcdLeadershipLease:
-    """Wait until `key` belongs to this candidate. Raises EtcdRefused; outages only cause a wait.
+    """Wait until `candidate` acquires the leadership key, retrying through etcd outages.
 
-    The fencing token is the key's create_revision plus `token_base`.
+    The fencing token is the create_revision of `key` plus `token_base`. Raises EtcdRequestRejected.
     """
     backoff = RetryBackoff()
     while True:
         try:
-            present = await etcd.range(key)
-            if not present.kvs:
-                elected = await _try_to_acquire(etcd, key, candidate, ttl_s, token_base)
-                if elected is not None:
-                    return elected
+            response = await etcd.range(key)
+            if not response.kvs:
+                lease = await _try_to_acquire(etcd, key, candidate, ttl_s, token_base)
+                if lease is not None:
+                    return lease
             else:
-                await _wait_until_vacant(etcd, key, present.header.revision, ttl_s)
+                await _wait_until_vacant(etcd, key, response.header.revision, ttl_s)
             backoff.reset()
-        except EtcdRefused:
+        except EtcdRequestRejected:
             raise
         except EtcdError as error:
             _log.info("campaign for %s failed: %s; retrying", key.decode(), error)
@@ -87,7 +87,7 @@ async def _try_to_acquire(
 
 
 async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | None:
-    """Return the key's create_revision if the key is now bound to our lease, or None if another one was faster."""
+    """Create the leadership key and return its create_revision, or None if another candidate created it first."""
     while lease.valid:
         try:
             reply = await etcd.txn(
@@ -96,20 +96,20 @@ async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | 
                 failure=[get(key)],
             )
         except OutcomeUnknown:
-            # Repeating the claim shows the outcome: the key then exists, with our lease or with another one.
+            # A retry resolves the outcome, because the key's lease ID shows who created it.
             continue
         if reply.succeeded:
             return reply.header.revision
         holder = reply.responses[0].response_range.kvs[0]
         return holder.create_revision if holder.lease == lease.lease_id else None
-    raise EtcdUnavailable("the lease expired before the claim was confirmed")
+    raise EtcdUnavailable("the lease expired before the election was confirmed")
 
 
 async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, timeout_s: float) -> None:
-    """Wait until the key is deleted, the history is compacted, or the time is over. The caller reads the key again.
+    """Wait until the key is deleted, the revision is compacted, or the timeout expires.
 
-    The wait has a limit, because a watch of etcd 3.4.23 that starts at the compacted revision misses a delete there,
-    without an error.
+    The caller must read the key again. The timeout is needed because in etcd 3.4.23, a watch that starts exactly at the
+    compacted revision silently misses a delete at that revision.
     """
     with suppress(Compacted, TimeoutError):
         async with (

@@ -1,7 +1,7 @@
-"""The event log in etcd.
+"""The etcd implementation of the event log.
 
-Each append and each trim is one transaction, which checks the leadership. An unknown outcome is resolved before the
-caller gets an answer. Nothing that is stored in etcd is cached here.
+Every append and trim is a single transaction that is conditional on the fencing token. An unknown outcome is resolved
+before the method returns. This module does not cache any etcd data.
 """
 
 from __future__ import annotations
@@ -12,20 +12,25 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from controller.eventlog.disk import refusal_at
+from controller.eventlog.disk import disk_unwritable_reason
 from controller.eventlog.embedded_etcd import QUOTA_BYTES
-from controller.eventlog.encoding import decode_head, encode_commit, encode_head, hash_before_in
+from controller.eventlog.encoding import (
+    decode_head,
+    encode_commit,
+    encode_head,
+    extract_previous_hash,
+)
 from controller.eventlog.errors import (
     CommitTooLarge,
     Fenced,
     HeadMoved,
     LogCorrupt,
-    LogRefused,
     LogReplaced,
+    LogRequestRejected,
     LogUnavailable,
     OutcomeUnknown,
 )
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import (
     Etcd,
     created_at,
@@ -37,15 +42,15 @@ from controller.eventlog.etcd.client import (
 )
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
-    MAKE_ROOM,
+    QUOTA_EXCEEDED_HINT,
     Compacted,
     EtcdError,
-    EtcdRefused,
+    EtcdRequestRejected,
     SpaceExceeded,
 )
 from controller.eventlog.etcd.errors import OutcomeUnknown as AnswerLost
-from controller.eventlog.etcd_import import EtcdImport
-from controller.eventlog.etcd_layout import Layout, as_log_errors
+from controller.eventlog.etcd_import import EtcdImporter
+from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.etcd_reader import CommitReader
 from controller.eventlog.etcd_replicas import EtcdReplicas
@@ -56,54 +61,54 @@ from controller.eventlog.port import (
     Head,
     Leadership,
     LeadershipLease,
-    Reclaimed,
-    Space,
+    ReclaimResult,
+    StoreUsage,
 )
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 RESOLVE_TIMEOUT_S = 20.0
-"""Time limit for finding out the outcome of an append. It is several times a common lease: after that, this replica is
-no longer leader, and only its successor needs the answer.
+"""Timeout for determining the outcome of an append. It is several times a typical lease TTL, so by the time it expires,
+this replica is no longer the leader and only its successor needs to know the outcome.
 """
 
 EMBEDDED_MIN_FREE_BYTES = 66 * 1024 * 1024
-"""Minimum free disk space for an embedded etcd: it allocates files of 64 MB for its write-ahead log, and exits if it
-cannot.
-"""
+"""Minimum free disk space for embedded etcd, which exits if it cannot preallocate a 64 MB write-ahead log file."""
 
 COMPACT_TIMEOUT_S = 60.0
-"""Time limit for etcd to drop its history. It does so in steps, beside its other work, at some 50,000 keys a second."""
-REWRITE_TIMEOUT_S = 10.0
-"""Time limit for a rewrite: many times longer than MAX_REWRITTEN_BYTES should take."""
-MAX_REWRITTEN_BYTES = 384 * 1024 * 1024
-"""Maximum space in use for a rewrite: it takes some 2 s at the measured speed, far less than a lease."""
-MIN_FREE_BYTES = 64 * 1024 * 1024
-"""Minimum free space for a rewrite: less would soon be used again."""
-MIN_FREE_SHARE = 0.5
-"""Minimum free share of the file for a rewrite: it should free more than it writes."""
+"""Timeout for compaction. etcd compacts incrementally, at about 50,000 keys per second."""
+DEFRAG_TIMEOUT_S = 10.0
+"""Timeout for defragmentation, several times the expected duration for MAX_DEFRAG_IN_USE_BYTES."""
+MAX_DEFRAG_IN_USE_BYTES = 384 * 1024 * 1024
+"""Defragment only if at most this much data is in use. That takes about 2 s, well below the lease TTL."""
+MIN_DEFRAG_FREE_BYTES = 64 * 1024 * 1024
+"""Defragment only if it frees at least this much space. A smaller amount would soon be reused anyway."""
+MIN_DEFRAG_FREE_FRACTION = 0.5
+"""Defragment only if at least this fraction of the file is free, so that it frees more data than it rewrites."""
 
 
 class EtcdLog:
-    """One controller's log below one key prefix of an etcd cluster.
+    """A controller's event log, stored under a key prefix in an etcd cluster.
 
-    `own_directory` is the data directory of an embedded etcd, which serves only this log. It may therefore be blocked
-    for maintenance. It gets no writes while its disk is nearly full, because a full disk would end it.
+    `own_directory` is the data directory if etcd is embedded. An embedded etcd serves only this log, so it can be
+    blocked for maintenance. Writes are rejected while its disk is nearly full, because etcd crashes on a full disk.
     """
 
-    def __init__(self, access: Access, prefix: str, *, own_directory: Path | None = None) -> None:
+    def __init__(
+        self, access: EtcdAccess, prefix: str, *, own_directory: Path | None = None
+    ) -> None:
         with as_log_errors():
             self._etcd = Etcd(access)
         self._own_directory = own_directory
-        self._layout = Layout(prefix.rstrip("/"))
+        self._layout = KeyLayout(prefix.rstrip("/"))
         self._reader = CommitReader(self._etcd, self._layout)
         self.replicas = EtcdReplicas(self._etcd, self._layout)
-        self.importer = EtcdImport(self._etcd, self._layout)
-        #: Agents refuse a token below one that they have seen, also in the store from which the log has moved here.
+        self.importer = EtcdImporter(self._etcd, self._layout)
+        #: Keeps fencing tokens increasing after the log moves to a new store, because agents reject lower tokens.
         self._token_base = 0
 
     @property
     def identity(self) -> str:
-        """The etcd cluster's id; known once opened."""
+        """The etcd cluster ID. Available once the log is open."""
         return f"{self._etcd.cluster_id:016x}"
 
     async def exists(self) -> bool:
@@ -119,17 +124,17 @@ class EtcdLog:
     async def create(self, head: Head) -> Head:
         """Implements StoredLog.create.
 
-        Raises `LogCorrupt` if the prefix holds commits but no head, and `LogUnavailable` while a log moves there.
+        Raises `LogCorrupt` if the prefix contains commits but no head, and `LogUnavailable` during an import.
         """
         encoded_head = encode_head(head)
         key, commits = self._layout.head, self._layout.commits
         with as_log_errors():
             await self._etcd.open()
-            present = await self._etcd.range(key)
-            if present.kvs:
+            existing_head = await self._etcd.range(key)
+            if existing_head.kvs:
                 base = (await self._etcd.range(self._layout.token_base)).kvs
                 self._token_base = int(base[0].value) if base else 0
-                return decode_head(present.kvs[0].value)
+                return decode_head(existing_head.kvs[0].value)
             if (await self._etcd.range(self._layout.incoming)).kvs:
                 raise LogUnavailable(
                     f"a log is being moved to {self._layout.prefix}; if that was interrupted, run "
@@ -139,15 +144,15 @@ class EtcdLog:
             start = await self._etcd.range(self._layout.start)
             if orphans.kvs or start.kvs:
                 raise LogCorrupt(
-                    f"there is a log below {self._layout.prefix} but no {key.decode()}; "
-                    "restore the head, or choose an empty prefix"
+                    f"etcd prefix {self._layout.prefix} contains a log, but its head key "
+                    f"{key.decode()} is missing; restore the head, or choose an empty prefix"
                 )
-            # If the outcome stays unknown, the next call of `open` finds out.
-            written = [put(key, encoded_head)]
+            # If the outcome is unknown, the next call to `open` resolves it.
+            writes = [put(key, encoded_head)]
             if head.next_offset:
-                written.append(put(self._layout.start, encoded_head))
-            free = [created_at(key, 0), created_at(self._layout.incoming, 0)]
-            reply = await self._etcd.txn(free, written)
+                writes.append(put(self._layout.start, encoded_head))
+            conditions = [created_at(key, 0), created_at(self._layout.incoming, 0)]
+            reply = await self._etcd.txn(conditions, writes)
         return decode_head(encoded_head) if reply.succeeded else await self.create(head)
 
     async def close(self) -> None:
@@ -156,33 +161,35 @@ class EtcdLog:
         await self._etcd.close()
 
     async def head(self) -> Head:
-        """Implements Log.head. Raises `LogReplaced` if the head is missing, or another cluster answers."""
+        """Implements Log.head. Raises `LogReplaced` if the head is missing or the cluster ID has changed."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.head)
         if not reply.kvs:
-            raise LogReplaced(f"{self._layout.head.decode()} is gone")
+            raise LogReplaced(
+                f"the log's head key {self._layout.head.decode()} is missing from etcd"
+            )
         return decode_head(reply.kvs[0].value)
 
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
-                f"a commit of {len(commit)} bytes exceeds {MAX_COMMIT_BYTES}; split it"
+                f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
             )
-        appended = expected.after(commit)
+        new_head = expected.after(commit)
         key = self._layout.commit(expected.next_offset)
         stored = encode_commit(expected.hash, commit)
         compare = [
             self._holds(leadership),
             value_is(self._layout.head, encode_head(expected)),
         ]
-        success = [put(key, stored), put(self._layout.head, encode_head(appended))]
+        success = [put(key, stored), put(self._layout.head, encode_head(new_head))]
         failure = [get(key), get(self._layout.leadership), get(self._layout.head)]
         reply = await self._propose_until_answered(compare, success, failure)
         if not reply.succeeded:
             self._check_refusal(reply, leadership, expected, stored)
         self._reader.appended(expected.next_offset, len(commit))
-        return appended
+        return new_head
 
     async def _propose_until_answered(
         self,
@@ -190,10 +197,10 @@ class EtcdLog:
         success: list[pb.RequestOp],
         failure: list[pb.RequestOp],
     ) -> pb.TxnResponse:
-        """Send the identical transaction until one attempt is answered.
+        """Retry the same transaction until an attempt gets a response.
 
-        Its conditions allow at most one attempt to succeed. Once one attempt is answered, no earlier one can still take
-        effect: the head has moved, or the leadership has ended.
+        The comparisons allow at most one attempt to succeed. After any response, earlier attempts can no longer be
+        applied, because either the head has moved or leadership has been lost.
         """
         self._check_disk_space()
         deadline_s = time.monotonic() + RESOLVE_TIMEOUT_S
@@ -216,28 +223,32 @@ class EtcdLog:
                 last_error = error
             except EtcdError as error:
                 if last_error is None:
-                    refused = isinstance(error, EtcdRefused)
-                    raise (LogRefused if refused else LogUnavailable)(str(error)) from error
+                    is_rejected = isinstance(error, EtcdRequestRejected)
+                    raise (LogRequestRejected if is_rejected else LogUnavailable)(
+                        str(error)
+                    ) from error
                 last_error = error
-            pause_s = backoff.next_s()
-            if time.monotonic() + pause_s >= deadline_s:
+            delay_s = backoff.next_s()
+            if time.monotonic() + delay_s >= deadline_s:
                 raise OutcomeUnknown(
-                    f"no answer for {RESOLVE_TIMEOUT_S:.0f} s, last: {last_error}"
+                    f"no response from etcd for {RESOLVE_TIMEOUT_S:.0f} s; last error: {last_error}"
                 ) from last_error
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
 
     def _check_disk_space(self) -> None:
         directory = self._own_directory
-        if directory is not None and (refusal := refusal_at(directory, EMBEDDED_MIN_FREE_BYTES)):
-            raise LogUnavailable(f"{directory}: {refusal}")
+        if directory is not None and (
+            reason := disk_unwritable_reason(directory, EMBEDDED_MIN_FREE_BYTES)
+        ):
+            raise LogUnavailable(f"{directory}: {reason}")
 
-    async def _is_committed(self, written: pb.PutRequest) -> bool | None:
-        """Return whether a write that etcd answered with an error is stored all the same; None if unknown."""
+    async def _is_committed(self, request: pb.PutRequest) -> bool | None:
+        """Return whether a write was stored even though etcd returned an error, or None if that is unknown."""
         try:
-            kvs = (await self._etcd.range(written.key)).kvs
+            kvs = (await self._etcd.range(request.key)).kvs
         except EtcdError:
             return None
-        return bool(kvs) and kvs[0].value == written.value
+        return bool(kvs) and kvs[0].value == request.value
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
         """Implements Log.read."""
@@ -254,11 +265,11 @@ class EtcdLog:
         if offset == head.next_offset:
             return head.hash
         if offset > head.next_offset:
-            raise IndexError(f"the log ends at {head.next_offset}, before {offset}")
+            raise IndexError(f"offset {offset} is beyond the end of the log ({head.next_offset})")
         with as_log_errors():
             reply = await self._etcd.range(self._layout.commit(offset))
             if reply.kvs:
-                return hash_before_in(reply.kvs[0].value)
+                return extract_previous_hash(reply.kvs[0].value)
             await self._reader.refuse_trimmed(offset)
         raise LogCorrupt(f"commit {offset} is missing")
 
@@ -273,15 +284,15 @@ class EtcdLog:
     async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected`."""
         key, encoded_head = self._layout.start, encode_head(start)
-        untrimmed = expected.next_offset == 0
+        is_first_trim = expected.next_offset == 0
         compare = [
             self._holds(leadership),
-            created_at(key, 0) if untrimmed else value_is(key, encode_head(expected)),
+            created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected)),
         ]
-        dropped = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
+        delete_commits = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
         failure = [get(key), get(self._layout.leadership)]
         reply = await self._propose_until_answered(
-            compare, [put(key, encoded_head), dropped], failure
+            compare, [put(key, encoded_head), delete_commits], failure
         )
         if reply.succeeded:
             return
@@ -290,51 +301,52 @@ class EtcdLog:
             return
         self._check_leadership(leader, leadership)
         start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
-        raise HeadMoved(f"the log starts at {start_offset}, not at {expected.next_offset}")
+        raise HeadMoved(f"the log starts at offset {start_offset}, expected {expected.next_offset}")
 
-    async def reclaim(self) -> Reclaimed:
+    async def reclaim(self) -> ReclaimResult:
         """Implements StoredLog.reclaim. Does nothing on an external cluster, which its operator maintains.
 
-        Deleted keys stay in etcd's history until it is compacted. Their pages can then be reused, but the file keeps
-        its size. Only a rewrite (defragmentation) makes it smaller, and the member answers no calls meanwhile. The time
-        depends on the space in use: 0.7 s were measured with 130 MB in use, 5.3 s with 1.7 GB.
+        Compaction makes the pages of deleted keys reusable, but only defragmentation shrinks the file. The member
+        serves no requests while it defragments. The duration depends on the data in use: measured times were 0.7 s for
+        130 MB and 5.3 s for 1.7 GB.
         """
         if self._own_directory is None:
-            return Reclaimed(0, 0.0)
+            return ReclaimResult(0, 0.0)
         self._check_disk_space()
         with as_log_errors():
             start = (await self._etcd.range(self._layout.start)).kvs
             if not start:
-                return Reclaimed(0, 0.0)
+                return ReclaimResult(0, 0.0)
             # Another replica, or etcd itself, may have compacted further already.
             with suppress(Compacted):
-                # The transaction that dropped the commits also wrote the start, so they share its revision.
+                # The start key was written by the trim transaction, so its revision is that of the deletions.
                 await self._etcd.compact(start[0].mod_revision, COMPACT_TIMEOUT_S)
             before = await self.space()
-            is_worth_it = (
-                before.free_bytes >= max(MIN_FREE_BYTES, MIN_FREE_SHARE * before.file_bytes)
-                and before.file_bytes - before.free_bytes <= MAX_REWRITTEN_BYTES
+            should_defragment = (
+                before.free_bytes
+                >= max(MIN_DEFRAG_FREE_BYTES, MIN_DEFRAG_FREE_FRACTION * before.file_bytes)
+                and before.file_bytes - before.free_bytes <= MAX_DEFRAG_IN_USE_BYTES
             )
-            if not is_worth_it:
-                return Reclaimed(0, 0.0)
-            began_s = time.monotonic()
-            await self._etcd.defragment(REWRITE_TIMEOUT_S)
-            stalled_s = time.monotonic() - began_s
+            if not should_defragment:
+                return ReclaimResult(0, 0.0)
+            started_s = time.monotonic()
+            await self._etcd.defragment(DEFRAG_TIMEOUT_S)
+            stalled_s = time.monotonic() - started_s
         after = await self.space()
-        return Reclaimed(max(0, before.file_bytes - after.file_bytes), stalled_s)
+        return ReclaimResult(max(0, before.file_bytes - after.file_bytes), stalled_s)
 
-    async def space(self) -> Space:
-        """Implements StoredLog.space, for the member that answers."""
+    async def space(self) -> StoreUsage:
+        """Implements StoredLog.space for the connected member."""
         with as_log_errors():
             status = await self._etcd.status()
-        full = any("alarm:NOSPACE" in problem for problem in status.errors)
+        is_full = any("alarm:NOSPACE" in problem for problem in status.errors)
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
-        refusal = f"its etcd has no room: {MAKE_ROOM}" if full else ""
+        reason = f"the etcd storage quota is exceeded: {QUOTA_EXCEEDED_HINT}" if is_full else ""
         quota_bytes = QUOTA_BYTES if self._own_directory else status.dbSizeQuota
-        return Space(
+        return StoreUsage(
             status.dbSize,
             free_bytes,
-            refusal,
+            reason,
             quota_bytes if quota_bytes > 0 else None,
             is_quota_unknown=quota_bytes == 0,
         )
@@ -406,25 +418,31 @@ class EtcdLog:
         return self._token_base + revision
 
     def _holds(self, leadership: Leadership) -> pb.Compare:
-        # Revision 0 would be the condition that nobody is leader.
+        # Avoid revision 0, which would match when there is no leader.
         return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
     def _check_refusal(
         self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, stored: bytes
     ) -> None:
-        """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
+        """Raise the reason why an append transaction failed, unless an earlier attempt already stored the commit."""
         kvs, leader, head = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == stored:
             return
         self._check_leadership(leader, leadership)
         if not head:
-            raise LogCorrupt("the log's head is gone")
+            raise LogCorrupt("the log's head key is missing from etcd")
         actual = decode_head(head[0].value)
         if actual.nonce != expected.nonce:
-            raise LogCorrupt("this is another log than the one opened: its nonce differs")
-        raise HeadMoved(f"the log ends at {actual.next_offset}, not at {expected.next_offset}")
+            raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
+        raise HeadMoved(
+            f"the log ends at offset {actual.next_offset}, expected {expected.next_offset}"
+        )
 
     def _check_leadership(self, leader: Sequence[pb.KeyValue], leadership: Leadership) -> None:
         if not leader or self._token_base + leader[0].create_revision != leadership.token:
-            holder = f"{leader[0].value.decode()} is" if leader else "nobody is"
-            raise Fenced(f"leadership {leadership.token} has ended; {holder} leader now")
+            leader_status = (
+                f"the current leader is {leader[0].value.decode()}"
+                if leader
+                else "there is currently no leader"
+            )
+            raise Fenced(f"leadership lost (fencing token {leadership.token}); {leader_status}")

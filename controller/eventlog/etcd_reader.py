@@ -1,7 +1,7 @@
-"""Reads commits from etcd: in pages of limited size, or as an endless tail.
+"""Reads commits from etcd, either in size-limited pages or by tailing the log.
 
-The next page is fetched while the caller works on the present one. At the end of the log, the tail changes from reading
-to watching.
+The next page is prefetched while the caller processes the current one. Tailing switches from range reads to a watch
+when it reaches the end of the log.
 """
 
 from __future__ import annotations
@@ -12,54 +12,55 @@ from array import array
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 
-from controller.eventlog.encoding import Chain, decode_head
-from controller.eventlog.errors import LogRefused, Trimmed
+from controller.eventlog.encoding import ChainVerifier, decode_head
+from controller.eventlog.errors import LogRequestRejected, Trimmed
 from controller.eventlog.etcd.client import Etcd, prefix_end
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     Compacted,
     EtcdError,
-    EtcdRefused,
+    EtcdRequestRejected,
     EtcdUnavailable,
     ReplyTooLarge,
 )
-from controller.eventlog.etcd_layout import Layout
+from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 PAGE_BYTES = 4 * MAX_COMMIT_BYTES
-"""Target size of a page: larger pages gain no throughput, and two are held at a time."""
+"""Target page size. Larger pages do not improve throughput, and two pages are in memory at a time."""
 FIRST_PAGE_COMMITS = 16
 """Number of commits in the first page, when their sizes are not known yet."""
 MAX_UNSIZED_PAGE_COMMITS = 256
-"""Maximum number of commits in a page while their sizes are not known, because etcd limits a range only by its number
-of keys. If the largest commits follow small ones, the server prepares this many MiB. We then refuse the answer by its
-announced size, and request less.
+"""Maximum number of commits per page when their sizes are unknown.
+
+etcd limits a range by key count, not by size. If maximum-size commits follow small ones, the server builds a response
+of this many MiB. The client then rejects the response based on its length prefix and requests a smaller page.
 """
-NEAR_COMMITS = 256
-"""Maximum distance from the end of the last page at which a read still counts as sequential: a reader that selects
-commits skips some.
+MAX_SEQUENTIAL_GAP_COMMITS = 256
+"""A read is considered sequential if it starts within this many commits after the previous page. Readers that filter
+the log skip some commits.
 """
 PAGE_GROWTH = 2
-"""Maximum growth from one page to the next, so that a log of mixed sizes rarely exceeds the limit. Pages shrink
-at once.
+"""Maximum growth factor between pages, so that a log with mixed commit sizes rarely exceeds the message limit. Pages
+shrink immediately.
 """
 
 MAX_PAGE_COMMITS = 4096
-"""Maximum number of commits in one page. A larger page of small commits saves nothing compared with its round trip."""
+"""Maximum number of commits per page. At this size, the round-trip overhead is already negligible."""
 
 _log = logging.getLogger(__name__)
 
 
 class CommitSizes:
-    """The sizes of consecutive commits, four bytes each. etcd limits a range only by its number of keys."""
+    """Caches the sizes of consecutive commits, to convert a byte limit into the key limit that etcd requires."""
 
     def __init__(self) -> None:
         self._first = 0
         self._sizes = array("I")
 
     def note(self, offset: int, size: int) -> None:
-        """Record the size of a commit. If it does not follow the known commits, they are forgotten."""
+        """Record the size of a commit. The cache is reset if the offset is not contiguous with the cached range."""
         end = self._first + len(self._sizes)
         if offset == end:
             self._sizes.append(size)
@@ -68,11 +69,11 @@ class CommitSizes:
             self._sizes = array("I", (size,))
 
     def forget(self) -> None:
-        """Forget all sizes, because they were wrong: the store now holds another log."""
+        """Discard all cached sizes, which become stale when the log is replaced."""
         self._sizes = array("I")
 
     def fitting(self, first_offset: int, max_bytes: int) -> int:
-        """Return how many commits from an offset on fit into `max_bytes`, at least one; 0 if unknown."""
+        """Return how many commits starting at `first_offset` fit in `max_bytes` (at least 1), or 0 if unknown."""
         index = first_offset - self._first
         if not 0 <= index < len(self._sizes):
             return 0
@@ -88,29 +89,29 @@ class CommitSizes:
 class CommitReader:
     """Reads the commits of one log."""
 
-    def __init__(self, etcd: Etcd, layout: Layout) -> None:
+    def __init__(self, etcd: Etcd, layout: KeyLayout) -> None:
         self._etcd = etcd
         self._layout = layout
         self._end = prefix_end(layout.commits)
         self._page_commits = FIRST_PAGE_COMMITS
         self._sizes = CommitSizes()
-        #: The next page, fetched ahead while a caller reads continuously.
+        #: Prefetches the next page during sequential reads.
         self._prefetch: asyncio.Task[pb.RangeResponse] | None = None
         self._read_until = 0
 
     def appended(self, offset: int, size: int) -> None:
-        """Record the size of a commit that was just appended, so that a later read can choose a fitting page."""
+        """Record the size of a newly appended commit, so that later reads can size their pages accurately."""
         self._sizes.note(offset, size)
 
     async def page(self, first_offset: int, max_bytes: int = PAGE_BYTES) -> pb.RangeResponse:
-        """Return about `max_bytes` of stored commits from an offset on. Raises EtcdError, Trimmed."""
+        """Read about `max_bytes` of stored commits starting at `first_offset`. Raises EtcdError, Trimmed."""
         page = await self._page(first_offset, max_bytes)
         if not page.kvs or self._layout.offset_of(page.kvs[0].key) != first_offset:
             await self.refuse_trimmed(first_offset)
         return page
 
     async def refuse_trimmed(self, offset: int) -> None:
-        """Raise Trimmed if etcd's part of the log begins after an offset. Raises EtcdError."""
+        """Raise Trimmed if the commit at `offset` has been trimmed from etcd. Also raises EtcdError."""
         reply = await self._etcd.range(self._layout.start)
         if reply.kvs:
             start = decode_head(reply.kvs[0].value).next_offset
@@ -120,11 +121,10 @@ class CommitReader:
     async def _page(self, first_offset: int, max_bytes: int) -> pb.RangeResponse:
         key = self._layout.commit(first_offset)
         while True:
-            known = self._sizes.fitting(first_offset, max_bytes)
-            limit = known or self._page_commits
+            known_count = self._sizes.fitting(first_offset, max_bytes)
+            limit = known_count or self._page_commits
             try:
-                # Name the last key instead of an open end: etcd counts all keys of a range, even if it returns only a
-                # few.
+                # Bound the range, because etcd counts all keys in a range even if it returns only a few.
                 end = self._layout.commit(first_offset + limit)
                 page = await self._etcd.range(key, end, limit=limit)
                 if not page.kvs:
@@ -133,21 +133,23 @@ class CommitReader:
                 self._page_commits = max(1, min(limit // 2, PAGE_BYTES // MAX_COMMIT_BYTES))
                 self._sizes.forget()
                 continue
-            if known:
+            if known_count:
                 return page
             if page.kvs:
-                largest = max(len(kv.value) for kv in page.kvs)
-                fitting = min(max_bytes // largest, limit * PAGE_GROWTH, MAX_UNSIZED_PAGE_COMMITS)
-                self._page_commits = max(1, fitting)
+                largest_bytes = max(len(kv.value) for kv in page.kvs)
+                page_commits = min(
+                    max_bytes // largest_bytes, limit * PAGE_GROWTH, MAX_UNSIZED_PAGE_COMMITS
+                )
+                self._page_commits = max(1, page_commits)
             return page
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
         """Implements Log.read, but raises EtcdError, LogCorrupt and Trimmed.
 
-        If the caller continues where the last page ended, or a little later, the next page is fetched ahead.
+        A sequential read prefetches the next page.
         """
         kvs = await self._prefetched(first_offset) or (await self.page(first_offset, max_bytes)).kvs
-        chain = Chain(first_offset)
+        chain = ChainVerifier(first_offset)
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes
         for kv in kvs:
@@ -157,7 +159,7 @@ class CommitReader:
                 break
             commits.append(commit)
             self._sizes.note(commit[0], len(commit[1]))
-        is_sequential = 0 <= first_offset - self._read_until <= NEAR_COMMITS
+        is_sequential = 0 <= first_offset - self._read_until <= MAX_SEQUENTIAL_GAP_COMMITS
         self._read_until = chain.next_offset
         if is_sequential and commits:
             await self.close()
@@ -165,14 +167,14 @@ class CommitReader:
         return commits
 
     async def close(self) -> None:
-        """Cancel the fetch of the next page."""
+        """Cancel any pending prefetch."""
         prefetch, self._prefetch = self._prefetch, None
         if prefetch is not None:
             prefetch.cancel()
             await asyncio.gather(prefetch, return_exceptions=True)
 
     async def _prefetched(self, first_offset: int) -> Sequence[pb.KeyValue]:
-        """Return commits from an offset if they were fetched ahead; empty if not, or if the fetch failed."""
+        """Return the prefetched commits starting at `first_offset`, or nothing if the prefetch missed or failed."""
         prefetch, self._prefetch = self._prefetch, None
         if prefetch is None:
             return ()
@@ -186,8 +188,8 @@ class CommitReader:
         return kvs[skipped:] if 0 <= skipped < len(kvs) else ()
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
-        """Implements Log.follow. Raises `LogRefused` if etcd refuses the request."""
-        chain = Chain(first_offset)
+        """Implements Log.follow. Raises `LogRequestRejected` if etcd rejects the request."""
+        chain = ChainVerifier(first_offset)
         backoff = RetryBackoff()
         while True:
             try:
@@ -197,40 +199,40 @@ class CommitReader:
                         revision = page.header.revision
                         if page.kvs:
                             yield [self._verified(chain, kv) for kv in page.kvs]
-                changes_from = self._etcd.watch(
+                watch_stream = self._etcd.watch(
                     self._layout.commits, self._end, start_revision=revision + 1
                 )
-                async with aclosing(changes_from) as watch:
+                async with aclosing(watch_stream) as watch:
                     async for changes in watch:
                         backoff.reset()
-                        appended = [event.kv for event in changes if event.type == pb.Event.PUT]
-                        if appended:
-                            if appended[0].key != self._layout.commit(chain.next_offset):
+                        new_kvs = [event.kv for event in changes if event.type == pb.Event.PUT]
+                        if new_kvs:
+                            if new_kvs[0].key != self._layout.commit(chain.next_offset):
                                 break  # Only a read can tell whether the gap is in the watch or in the log.
-                            yield [self._verified(chain, kv) for kv in appended]
+                            yield [self._verified(chain, kv) for kv in new_kvs]
                         elif not changes and (await self.page(chain.next_offset)).kvs:
                             break  # The watch is stalled.
             except (Compacted, EtcdUnavailable) as error:
                 _log.info("watch of %s interrupted: %s; retrying", self._layout.prefix, error)
                 await asyncio.sleep(backoff.next_s())
-            except EtcdRefused as error:
-                raise LogRefused(str(error)) from error
+            except EtcdRequestRejected as error:
+                raise LogRequestRejected(str(error)) from error
 
     async def _to_the_end(self, first_offset: int) -> AsyncGenerator[pb.RangeResponse, None]:
-        """Yield pages from the offset on, the last one empty. Fetches the next page while the caller uses one."""
-        fetching = asyncio.create_task(self.page(first_offset))
+        """Yield prefetched pages from `first_offset` to the end of the log. The last page is empty."""
+        fetch_task = asyncio.create_task(self.page(first_offset))
         try:
             while True:
-                page = await fetching
+                page = await fetch_task
                 if not page.kvs:
                     yield page
                     return
                 next_offset = self._layout.offset_of(page.kvs[-1].key) + 1
-                fetching = asyncio.create_task(self.page(next_offset))
+                fetch_task = asyncio.create_task(self.page(next_offset))
                 yield page
         finally:
-            fetching.cancel()
-            await asyncio.gather(fetching, return_exceptions=True)
+            fetch_task.cancel()
+            await asyncio.gather(fetch_task, return_exceptions=True)
 
-    def _verified(self, chain: Chain, kv: pb.KeyValue) -> CommitAt:
+    def _verified(self, chain: ChainVerifier, kv: pb.KeyValue) -> CommitAt:
         return chain.take(self._layout.offset_of(kv.key), kv.value)

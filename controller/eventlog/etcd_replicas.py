@@ -1,4 +1,4 @@
-"""What etcd knows about the replicas that share a log: a record of each, and the members of its own cluster."""
+"""The replica registry in etcd, and membership operations on the etcd cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from controller.eventlog.errors import OutcomeUnknown
 from controller.eventlog.etcd import errors as etcd_errors
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end, put
 from controller.eventlog.etcd.connection import EndpointHealth
-from controller.eventlog.etcd_layout import Layout, as_log_errors
+from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 #: How long a stopping replica tries to revoke its liveness lease. Otherwise, the lease expires.
@@ -18,18 +18,21 @@ REVOKE_TIMEOUT_S = 1.0
 
 
 class EtcdReplicas:
-    """The replicas of one log. Every method raises `LogUnavailable` and `LogRefused`, and may be repeated."""
+    """The replicas that share a log.
 
-    def __init__(self, etcd: Etcd, layout: Layout) -> None:
+    All methods are safe to retry, and can raise `LogUnavailable` and `LogRequestRejected`.
+    """
+
+    def __init__(self, etcd: Etcd, layout: KeyLayout) -> None:
         self._etcd = etcd
         self._layout = layout
 
     async def records(self, limit: int) -> list[bytes]:
-        """Returns the first records, by the id of their replica."""
+        """Returns up to `limit` replica records, ordered by replica ID."""
         prefix = self._layout.replicas
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix), limit=limit)
-        return [each.value for each in reply.kvs]
+        return [kv.value for kv in reply.kvs]
 
     async def put(self, replica: str, record: bytes) -> None:
         """Stores the record of a replica."""
@@ -55,7 +58,7 @@ class EtcdReplicas:
         prefix = self._layout.alive
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix), limit=limit)
-        return {each.key.removeprefix(prefix).decode() for each in reply.kvs}
+        return {kv.key.removeprefix(prefix).decode() for kv in reply.kvs}
 
     async def probe_endpoints(self) -> dict[str, EndpointHealth]:
         """Returns the health of each configured endpoint, by address."""
@@ -63,7 +66,7 @@ class EtcdReplicas:
             return await self._etcd.probe_endpoints(self._layout.head)
 
     async def delete(self, replica: str) -> None:
-        """Deletes the record of a replica, and how far it has archived the log."""
+        """Deletes a replica's record, liveness key and archived offset."""
         keys = (self._layout.replicas, self._layout.alive, self._layout.archived)
         with as_log_errors():
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
@@ -84,38 +87,38 @@ class EtcdReplicas:
         return int(reply.kvs[0].value, 16) if reply.kvs else 0
 
     async def members(self) -> dict[str, pb.Member]:
-        """Returns the members of the cluster, by the HOST:PORT at which their peers reach them."""
+        """Returns the etcd cluster members, keyed by peer address (HOST:PORT)."""
         with as_log_errors():
             reply = await self._etcd.call(
                 lambda member: member.cluster.MemberList, pb.MemberListRequest(), write=False
             )
         # etcd's gRPC proxy lists itself as a member without peer URLs.
         return {
-            each.peerURLs[0].removeprefix("https://"): each
-            for each in reply.members
-            if each.peerURLs
+            member.peerURLs[0].removeprefix("https://"): member
+            for member in reply.members
+            if member.peerURLs
         }
 
     async def add_learner(self, address: str) -> None:
-        """Adds a member that does not count for the majority, so that a host that never starts stops nobody."""
+        """Adds a non-voting member, so that the quorum is unaffected if the new host never starts."""
         if address not in await self.members():
             request = pb.MemberAddRequest(peerURLs=[f"https://{address}"], isLearner=True)
             with as_log_errors():
                 await self._etcd.call(lambda member: member.cluster.MemberAdd, request, write=True)
 
     async def promote(self, learner: pb.Member) -> None:
-        """Lets a learner vote. etcd refuses that until it has caught up."""
+        """Promotes a learner to a voting member. etcd rejects the request until the learner has caught up."""
         request = pb.MemberPromoteRequest(ID=learner.ID)
         with as_log_errors():
             await self._etcd.call(lambda member: member.cluster.MemberPromote, request, write=True)
 
     async def remove_member(self, address: str) -> None:
-        """Removes a member. etcd refuses that if the rest has no running majority.
+        """Removes a member. etcd rejects the request if the remaining members would not have a quorum.
 
-        Raises `OutcomeUnknown` if etcd does not answer, and another `LogError` if the member remains.
+        Raises `OutcomeUnknown` if etcd does not respond, and another `LogError` if the member was not removed.
         """
-        if (found := (await self.members()).get(address)) is not None:
-            request = pb.MemberRemoveRequest(ID=found.ID)
+        if (target := (await self.members()).get(address)) is not None:
+            request = pb.MemberRemoveRequest(ID=target.ID)
             with as_log_errors():
                 try:
                     await self._etcd.call(

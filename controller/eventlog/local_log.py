@@ -1,4 +1,4 @@
-"""The logs that only one replica can have: in SQLite, or in its own single etcd. Such a log can move away once."""
+"""Single-replica logs, stored in SQLite or a standalone embedded etcd, and their one-time move to a shared etcd."""
 
 from __future__ import annotations
 
@@ -12,55 +12,58 @@ from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import Head
 from souverix.trust.durable_files import write_durably
 
-#: Their names in `data_dir`.
-SQLITE, OWN_ETCD = "log.sqlite", "etcd"
+#: Names of the local stores in `data_dir`.
+SQLITE_FILE, EMBEDDED_ETCD_DIR = "log.sqlite", "etcd"
 
-#: The directory of a member of the replicas' own cluster.
-MEMBER = "member"
+#: Name of the etcd directory when the replicas form an embedded etcd cluster.
+MEMBER_DIR = "member"
 
 MOVED_FILE = "log-moved.json"
 
 
 def is_shared(config: ControllerConfig) -> bool:
-    """Tells whether the settings name a store that several replicas can use."""
+    """Returns whether the configured store can be shared by multiple replicas."""
     return config.log.kind == "etcd" and bool(config.log.endpoints or config.log.member_address)
 
 
-def local_logs(data_dir: Path) -> list[str]:
-    """Returns the names of those that exist."""
-    proofs = {SQLITE: data_dir / SQLITE, OWN_ETCD: data_dir / OWN_ETCD / "data"}
-    return [name for name, path in proofs.items() if path.exists()]
+def find_local_logs(data_dir: Path) -> list[str]:
+    """Returns the names of the local stores that exist in `data_dir`."""
+    store_paths = {
+        SQLITE_FILE: data_dir / SQLITE_FILE,
+        EMBEDDED_ETCD_DIR: data_dir / EMBEDDED_ETCD_DIR / "data",
+    }
+    return [name for name, path in store_paths.items() if path.exists()]
 
 
 @dataclass(frozen=True, slots=True)
 class MovedLog:
-    """Says that a local log has a verified copy in etcd. Once this is stored, only the copy may be served."""
+    """A marker that a local log has been copied to etcd and verified. Once it exists, only the copy may be used."""
 
-    #: The name and the identity of the local store.
+    #: The name and identity of the local store.
     source: str
     source_identity: str
-    #: The identity of the etcd cluster, and the prefix in it.
+    #: The ID of the target etcd cluster, and the key prefix.
     target_identity: str
     prefix: str
-    #: Where the copy starts and ends: stored heads, in hexadecimal.
+    #: The start and head positions of the copy, hex-encoded.
     start: str
     head: str
 
     @property
     def heads(self) -> tuple[Head, Head]:
-        """Where the copy starts and ends."""
+        """The decoded start and head positions of the copy."""
         return decode_head(bytes.fromhex(self.start)), decode_head(bytes.fromhex(self.head))
 
     @classmethod
     def read(cls, data_dir: Path) -> MovedLog | None:
-        """Returns None if no log has moved. Raises `LogCorrupt`."""
+        """Reads the marker, or returns None if the log has not been moved. Raises `LogCorrupt`."""
         try:
             return cls(**json.loads((data_dir / MOVED_FILE).read_bytes()))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, TypeError) as error:
-            raise LogCorrupt(f"{data_dir / MOVED_FILE} is unreadable: {error}") from error
+            raise LogCorrupt(f"failed to read {data_dir / MOVED_FILE}: {error}") from error
 
     def write(self, data_dir: Path) -> None:
-        """Stores it durably. Raises `OSError`."""
+        """Writes the marker durably. Raises `OSError`."""
         write_durably(data_dir / MOVED_FILE, json.dumps(asdict(self)).encode())

@@ -1,8 +1,8 @@
-"""What makes a controller's own etcd a member of one cluster of all its replicas.
+"""Credentials and bootstrap settings for the embedded etcd cluster that a controller's replicas form.
 
-The members trust an authority of their own. It is not the domain's: that also certifies nodes, and its rotation needs
-the log. Every member has its key, as every replica has all keys of its controller. So certificates need no end, and a
-wrong clock cannot part the members.
+The cluster has a dedicated CA. The domain CA is unsuitable because it also issues node certificates, and rotating it
+requires a working log. Every member has the CA key, just as every replica has all of its controller's keys. Certificate
+expiry would therefore add no security, and omitting it means that a wrong clock cannot partition the cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from souverix.trust.durable_files import write_durably
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 
-FILE = "membership.json"
+MEMBERSHIP_FILE = "membership.json"
 
 #: From 1970 to "no well-defined expiration date" (RFC 5280, 4.1.2.5).
 _VALID_FROM, _VALID_UNTIL = (
@@ -37,58 +37,60 @@ _VALID_FROM, _VALID_UNTIL = (
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The cluster to which a member belongs. It is secret."""
+    """The data that a member needs to join its etcd cluster. It contains the CA key and must be kept secret."""
 
-    #: The authority of the cluster: its key and its certificate, in PEM.
+    #: The cluster's CA key and certificate, in PEM format.
     authority: str
-    #: HOST:PORT of the other members when this one was added. etcd reads them only at its first start.
+    #: The peer addresses (HOST:PORT) of the existing members when this one was added. Used only on the first start.
     peers: list[str]
-    #: Set until a new cluster has started once. It makes the cluster's id unique.
+    #: The initial cluster token, which makes the cluster ID unique. Cleared after the first successful start.
     founding_token: str = ""
 
     @classmethod
     def of_new_cluster(cls) -> Membership:
-        """Returns the membership of a cluster's first member."""
+        """Generates a CA and a bootstrap token for the first member of a new cluster."""
         key = new_tls_key()
         constraints = x509.BasicConstraints(ca=True, path_length=0)
-        certificate = _certificate("authority", key, key, [(constraints, True)])
+        certificate = _create_certificate("authority", key, key, [(constraints, True)])
         return cls((key_to_pem(key) + certificate).decode(), [], secrets.token_hex(16))
 
     @classmethod
     def read(cls, directory: Path) -> Membership | None:
-        """Returns the membership in a member's directory, or None. Raises `OSError`, `ValueError`."""
+        """Reads the membership file in `directory`, or returns None if it is missing. Raises `OSError`,
+        `ValueError`.
+        """
         try:
-            return cls(**json.loads((directory / FILE).read_bytes()))
+            return cls(**json.loads((directory / MEMBERSHIP_FILE).read_bytes()))
         except FileNotFoundError:
             return None
 
     def to_json(self) -> bytes:
-        """Returns the content of its file."""
+        """Serializes the membership as JSON."""
         return json.dumps(asdict(self)).encode()
 
     def write(self, directory: Path) -> None:
-        """Stores it durably in a member's directory. Raises `OSError`."""
+        """Durably writes the membership file to `directory`. Raises `OSError`."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_durably(directory / FILE, self.to_json(), private=True)
+        write_durably(directory / MEMBERSHIP_FILE, self.to_json(), private=True)
 
     def issue(self, address: str, directory: Path) -> TlsFiles:
-        """Writes a new certificate for the member at HOST:PORT, and for its controller. Raises `OSError`."""
+        """Issues a server and client certificate for the member at `address` into `directory`. Raises `OSError`."""
         pem, key, (host, _) = self.authority.encode(), new_tls_key(), split(address)
         ip = ip_of(host)
         names = [
             x509.DNSName(host) if ip is None else x509.IPAddress(ip),
             x509.IPAddress(ip_address("127.0.0.1")),
         ]
-        uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         extensions = [
             (x509.SubjectAlternativeName(names), False),
-            (x509.ExtendedKeyUsage(uses), False),
+            (x509.ExtendedKeyUsage(key_usages), False),
         ]
         issuer_key: Any = serialization.load_pem_private_key(pem, None)
         directory.mkdir(mode=0o700, exist_ok=True)
         for name, content in (
             ("ca.pem", to_pem(x509.load_pem_x509_certificates(pem))),
-            ("cert.pem", _certificate("member", key, issuer_key, extensions)),
+            ("cert.pem", _create_certificate("member", key, issuer_key, extensions)),
             ("key.pem", key_to_pem(key)),
         ):
             write_durably(directory / name, content, private=True)
@@ -97,40 +99,40 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class ClusterMember:
-    """How one replica takes part in the cluster."""
+    """The configuration of one replica's etcd member."""
 
     name: str
-    #: HOST:PORT at which the others reach it.
+    #: The advertised peer address (HOST:PORT).
     address: str
-    #: The IP address and the port that it binds.
+    #: The peer listen address (IP:PORT).
     listener: str
     membership: Membership
 
     def flags(self) -> list[str]:
-        """Returns the options of etcd that say who it is."""
-        token, own = self.membership.founding_token, f"https://{self.address}"
-        # etcd matches the others by their addresses. Their names only have to differ.
-        peers = [f"peer.{i}=https://{each}" for i, each in enumerate(self.membership.peers)]
+        """Returns the etcd flags for this member's identity and cluster bootstrap."""
+        token, peer_url = self.membership.founding_token, f"https://{self.address}"
+        # etcd matches peers by address, so their names only need to be unique.
+        peers = [f"peer.{i}=https://{peer}" for i, peer in enumerate(self.membership.peers)]
         return [
             f"--name={self.name}",
             f"--listen-peer-urls=https://{self.listener}",
-            f"--initial-advertise-peer-urls={own}",
-            f"--initial-cluster={','.join([f'{self.name}={own}', *peers])}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster={','.join([f'{self.name}={peer_url}', *peers])}",
             f"--initial-cluster-token={token}" if token else "--initial-cluster-state=existing",
-            # A member that was cut off does not depose the etcd leader when it returns.
+            # Prevents a partitioned member from deposing the etcd leader when it reconnects.
             "--pre-vote",
         ]
 
 
-def _certificate(
+def _create_certificate(
     name: str, key: TlsKey, issuer_key: TlsKey, extensions: list[tuple[Any, bool]]
 ) -> bytes:
-    def named(role: str) -> x509.Name:
+    def build_name(role: str) -> x509.Name:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"souverix etcd {role}")])
 
     builder = x509.CertificateBuilder(
-        named("authority"),
-        named(name),
+        build_name("authority"),
+        build_name(name),
         key.public_key(),
         x509.random_serial_number(),
         _VALID_FROM,

@@ -1,10 +1,10 @@
-"""The interface of the event log. The etcd and SQLite adapters implement it.
+"""The event log interface, which the etcd and SQLite adapters implement.
 
-This module must not import an adapter, a store's client, or anything that does I/O.
+A log is a contiguous sequence of commits, numbered from 0 and linked by a hash chain: the hash after a commit is
+SHA-256(previous hash ‖ commit bytes). A store does not have to contain the whole log. Commits before its start offset
+are in the archive (`controller/eventlog/archive`).
 
-The log is a sequence of commits without gaps, numbered from 0 and linked by hashes: the hash after a commit is
-SHA-256(hash before it ‖ commit bytes). A store need not hold the whole log: commits before its start are in an archive
-(`controller/eventlog/archive`).
+This module must not import an adapter, a store client, or anything that performs I/O.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 MAX_COMMIT_BYTES = 1024 * 1024
-"""Largest commit. By default, etcd refuses requests over 1.5 MiB; the rest is for keys and head."""
+"""Maximum commit size. etcd's default request limit is 1.5 MiB, which leaves headroom for the keys and the head."""
 
 HASH_BYTES = hashlib.sha256().digest_size
 NONCE_BYTES = 16
 EMPTY_HASH = bytes(HASH_BYTES)
-"""The hash of a log without commits."""
+"""The chain hash of an empty log."""
 
 CommitAt = tuple[int, bytes]
 """(offset, commit bytes)"""
@@ -28,10 +28,10 @@ CommitAt = tuple[int, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The end of the log.
+    """The position after the last commit of a log.
 
-    `hash` is SHA-256(previous hash ‖ commit bytes) of the last commit, or 32 zero bytes if there is none. `nonce` is a
-    random value, chosen when the log is created. It tells logs apart.
+    `hash` is SHA-256(previous hash ‖ commit bytes) for the last commit, or 32 zero bytes for an empty log. `nonce` is a
+    random value that is chosen when the log is created and uniquely identifies it.
     """
 
     next_offset: int
@@ -43,13 +43,13 @@ class Head:
         return Head(self.next_offset + 1, hash_after(self.hash, commit), self.nonce)
 
 
-class Space(NamedTuple):
+class StoreUsage(NamedTuple):
     """Disk usage of a store: the size of its file, and the free space within the file, in bytes."""
 
     file_bytes: int
     free_bytes: int
     refusal: str = ""
-    """Why the store takes no writes, with the operator's next step; empty when it does."""
+    """Why the store rejects writes and how to fix it, or empty if the store is writable."""
     quota_bytes: int | None = None
     """The file size at which the store rejects writes; None if there is no quota, or it is unknown."""
     is_quota_unknown: bool = False
@@ -57,8 +57,8 @@ class Space(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Reclaimed:
-    """The bytes that were returned to the system, and how many seconds the store did not answer meanwhile."""
+class ReclaimResult:
+    """The disk space that was freed, and how long the store was blocked while freeing it."""
 
     freed_bytes: int
     stalled_s: float
@@ -66,7 +66,7 @@ class Reclaimed:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Proof of an election. The token grows with each one, and every append is checked against it."""
+    """A fencing token. It increases with every election and is checked on every append."""
 
     token: int
 
@@ -79,11 +79,11 @@ def hash_after(previous: bytes, commit: bytes) -> bytes:
 
 
 class LeadershipLease(Protocol):
-    """A leadership that lasts as long as it is renewed. It may be wrong after a pause, so appends check the token."""
+    """A leader lease. Its local state can be stale after a process pause, so appends also check the fencing token."""
 
     @property
     def leadership(self) -> Leadership:
-        """The token to append with."""
+        """The fencing token to pass to writes."""
 
     @property
     def ttl_s(self) -> int | None:
@@ -91,13 +91,13 @@ class LeadershipLease(Protocol):
 
     @property
     def valid(self) -> bool:
-        """Whether the lease is still valid by this machine's monotonic clock. Once false, always false."""
+        """Whether the lease is still valid according to the local clock. A lost lease never becomes valid again."""
 
     async def lost(self) -> None:
         """Wait until the lease is lost or released."""
 
     async def release(self) -> None:
-        """Give up the leadership at once, so that another replica need not wait until the lease expires."""
+        """Resign immediately, so that a standby does not have to wait for the lease to expire."""
 
 
 class Log(Protocol):
@@ -105,10 +105,10 @@ class Log(Protocol):
 
     @property
     def identity(self) -> str:
-        """Identifies the store: the etcd cluster id, or the SQLite file's uuid. Known once the log is open."""
+        """The etcd cluster ID or the SQLite file's UUID. Available once the log is open."""
 
     async def exists(self) -> bool:
-        """Return whether the store has this log. Creates nothing. Raises LogUnavailable, LogRefused."""
+        """Return whether the log exists, without creating it. Raises LogUnavailable, LogRequestRejected."""
 
     async def open(self, fresh_nonce: bytes) -> Head:
         """Connect, check the store's version, and return the head.
@@ -124,96 +124,94 @@ class Log(Protocol):
         """
 
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
-        """Append one commit at `expected` in one transaction. Return the new head once the commit is durable.
+        """Atomically append a commit at the head `expected`, and return the new head once the commit is durable.
 
-        An unknown outcome is resolved here: the identical bytes are sent again under the same conditions. If these no
-        longer hold, the commit at that offset is read back. Callers must therefore make each commit unique, by a commit
-        id in its bytes.
+        If the outcome is unknown, the same transaction is retried. If its conditions then fail, the commit at that
+        offset is read back and compared. Callers must therefore make every commit unique by including a commit ID.
 
-        Raises Fenced, HeadMoved, CommitTooLarge, LogRefused, LogUnavailable (after all of these, nothing was written),
-        and OutcomeUnknown if the outcome could not be determined in time.
+        Raises OutcomeUnknown if the outcome could not be determined in time. Fenced, HeadMoved, CommitTooLarge,
+        LogRequestRejected and LogUnavailable all guarantee that nothing was written.
         """
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
-        """Return consecutive verified commits from `first_offset`, of at most `max_bytes` together.
+        """Return up to `max_bytes` of consecutive, verified commits starting at `first_offset`.
 
-        Returns at least one commit if there is one, however large; empty at the end of the log. Raises LogUnavailable,
-        LogCorrupt.
+        The first commit is returned even if it exceeds the limit, so the result is empty only at the end of the log.
+        Raises LogUnavailable, LogCorrupt.
         """
 
     async def hash_before(self, offset: int) -> bytes:
-        """Return the chain's hash before the commit at `offset`; at the end of the log, the head's hash.
+        """Return the chain hash before the commit at `offset`, or the head hash if `offset` is the end of the log.
 
-        Raises IndexError beyond the end, HashUnknown, LogUnavailable, LogCorrupt.
+        Raises IndexError if `offset` is beyond the end, and HashUnknown, LogUnavailable or LogCorrupt.
         """
 
     def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
-        """Yield every commit from `first_offset` on, once and in order, without end.
+        """Tail the log from `first_offset`, yielding every commit exactly once and in order.
 
-        Existing commits are read in pages first. Raises LogCorrupt and LogRefused. Outages of the store only cause a
-        wait.
+        Existing commits are read in pages first. Retries through store outages. Raises LogCorrupt, LogRequestRejected.
         """
 
     async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
-        """Wait until this candidate holds the leadership. Outages only cause a wait.
+        """Wait until this candidate is elected leader, retrying through store outages.
 
-        `candidate` (replica id and advertised address) is what current_leader shows to others. The store may grant a
-        longer lease than `ttl_s`. Raises LogRefused.
+        `candidate` contains the replica ID and advertised address, and is what `current_leader` returns. The store may
+        grant a longer lease than `ttl_s`. Raises LogRequestRejected.
         """
 
     async def current_leader(self) -> str | None:
-        """Return the candidate that holds the leadership, or None. Raises LogUnavailable."""
+        """Return the current leader's candidate string, or None if there is no leader. Raises LogUnavailable."""
 
     async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
-        """Store a small record beside the log, for the next leaders. It replaces the earlier one of this name.
+        """Create or replace a small metadata record, which is stored outside the log and survives failover.
 
-        Raises Fenced and LogRefused (nothing was stored), and LogUnavailable (it may be stored).
+        Raises Fenced or LogRequestRejected if nothing was stored, and LogUnavailable if the outcome is unknown.
         """
 
     async def get_record(self, name: str) -> bytes:
-        """Return the record of this name; empty if there is none. Raises LogUnavailable."""
+        """Return the metadata record `name`, or empty bytes if it does not exist. Raises LogUnavailable."""
 
     async def close(self) -> None:
-        """Release all resources. Leases that were not released expire by themselves."""
+        """Release all resources. Any leases that are still held are left to expire."""
 
 
 class StoredLog(Log, Protocol):
-    """A log in one store. Its oldest commits can be dropped once they are stored elsewhere.
+    """A log in a single store, whose oldest commits can be trimmed once they are archived.
 
-    `read`, `hash_before` and `follow` raise Trimmed for commits before the start.
+    `read`, `hash_before` and `follow` raise Trimmed for commits before the start offset.
     """
 
     async def create(self, head: Head) -> Head:
-        """Like Log.open, but a log that does not exist yet gets this head. All commits before it are in the archive.
+        """Open the log, creating it at `head` if it does not exist, and return its actual head.
 
-        A log that exists is not changed. Return its head.
+        All commits before `head` must be in the archive. An existing log is not modified.
         """
 
     async def start(self) -> Head:
-        """Return offset and hash at the start of the store's part of the log. Raises LogUnavailable, LogCorrupt."""
+        """Return the position of the first commit in the store. Raises LogUnavailable, LogCorrupt."""
 
     async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
-        """Drop all commits before `start` in one transaction, if the log starts at `expected`.
+        """Atomically delete all commits before `start`, provided that the log currently starts at `expected`.
 
-        Drop at most a few thousand commits at a time, because one transaction deletes them all. An unknown outcome is
-        resolved as in append. If the log already starts at `start`, this is not an error. Raises Fenced, HeadMoved,
-        LogRefused, LogUnavailable (after all of these, nothing was dropped), OutcomeUnknown.
+        Trim at most a few thousand commits at a time, because they are deleted in one transaction. The operation is
+        idempotent, and an unknown outcome is resolved as in `append`, or else raises OutcomeUnknown. Fenced, HeadMoved,
+        LogRequestRejected and LogUnavailable all guarantee that nothing was deleted.
         """
 
-    async def reclaim(self) -> Reclaimed:
-        """Return trimmed space to the system, as far as possible now. Raises LogUnavailable, LogRefused."""
+    async def reclaim(self) -> ReclaimResult:
+        """Release the disk space of trimmed commits where possible. Raises LogUnavailable, LogRequestRejected."""
 
-    async def space(self) -> Space:
-        """Return the store's disk usage; for a shared store, that of all its users.
+    async def space(self) -> StoreUsage:
+        """Return the disk usage of the whole store, including any other applications that share it.
 
-        Raises LogUnavailable, and LogRefused if this user may not read the usage.
+        Raises LogUnavailable, and LogRequestRejected if this user is not permitted to read the usage.
         """
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Publish that this replica has archived the log up to `offset`. Raises LogUnavailable, LogRefused."""
 
     async def records(self) -> dict[str, bytes]:
-        """Return all records beside the log, by name. Raises LogUnavailable."""
+        """Return all metadata records, by name. Raises LogUnavailable."""
 
     async def archived(self) -> dict[str, int]:
-        """Return the offset up to which each replica has archived the log, as reported. Raises LogUnavailable."""
+        """Return the archived offset that each replica has published. Raises LogUnavailable."""

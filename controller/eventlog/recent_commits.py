@@ -1,4 +1,4 @@
-"""The last commits of a log in parsed form, for sync sessions that are in sync."""
+"""A cache of recent parsed commits, which serves sync sessions that have caught up."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from souverix.internal.v1 import event_pb2
 #: Number of recent commits kept. At 1,000 commits a second, this covers a lag of one second.
 MAX_RECENT_COMMITS = 1024
 
-#: Maximum total size of these commits in bytes: twice a peer's credit. A peer that lags more is sent commits from the
-#: log. With 32 MiB, a catch-up took 45 MiB more memory, and a third more page faults.
+#: Maximum total size of the cached commits: twice a peer's flow-control credit. A peer that is further behind is served
+#: from the log. With a 32 MiB cache, a catch-up used 45 MiB more memory and caused a third more page faults.
 MAX_RECENT_BYTES = 4 * 1024 * 1024
 
 
 class RecentCommits:
-    """The last commits that a replica has applied."""
+    """The commits that a replica has applied most recently."""
 
     def __init__(self) -> None:
         self._commits: deque[tuple[event_pb2.Commit, int]] = deque()
         self._bytes = 0
 
     def add(self, commit: event_pb2.Commit, size_bytes: int) -> None:
-        """Adds the next commit, and drops the oldest ones beyond the limits."""
+        """Appends a commit, and evicts the oldest commits if the cache is full."""
         self._commits.append((commit, size_bytes))
         self._bytes += size_bytes
         while len(self._commits) > MAX_RECENT_COMMITS or (
@@ -32,7 +32,7 @@ class RecentCommits:
             self._bytes -= self._commits.popleft()[1]
 
     def since(self, first_offset: int, max_bytes: int) -> list[event_pb2.Commit] | None:
-        """Returns the commits from an offset, until they have `max_bytes`; None if the first one is older."""
+        """Returns about `max_bytes` of commits starting at `first_offset`, or None on a cache miss."""
         if not self._commits or first_offset < self._commits[0][0].offset:
             return None
         commits, total_bytes = [], 0

@@ -1,4 +1,4 @@
-"""The SQLite file of a log: its schema, its size, and the meaning of SQLite's errors."""
+"""Schema, space management and error classification for the SQLite log file."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from controller.eventlog.disk import closed_on_error, primary_code, refusal_at
-from controller.eventlog.errors import LogCorrupt, LogRefused, LogUnavailable
-from controller.eventlog.port import Space
+from controller.eventlog.disk import close_on_error, disk_unwritable_reason, primary_code
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected, LogUnavailable
+from controller.eventlog.port import StoreUsage
 
 VACUUM_PAGES = 2_000
-"""Free pages returned in one step, some 8 MiB. An append waits for one step at most."""
+"""Pages to release per vacuum step (about 8 MiB). An append waits for at most one step."""
 
 _SCHEMA_VERSION = 3
 _SCHEMA = """
@@ -32,11 +32,11 @@ CREATE TABLE commits (
 CREATE TABLE records (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
 CREATE TABLE archived (replica TEXT PRIMARY KEY, log_offset INTEGER NOT NULL) STRICT;
 """
-# SQLite's number for this auto_vacuum mode. It takes effect in a new file.
+# SQLite's value for incremental auto_vacuum. The mode takes effect only when the file is created.
 _INCREMENTAL = 2
-# With these errors, SQLite has written nothing, whatever the statement was. A disk that is full or refuses a write
-# interrupts the transaction before its last frame is complete. Without that frame, the transaction does not count.
-_NOT_WRITTEN = frozenset(
+# These errors guarantee that nothing was committed. A full or failing disk aborts the transaction before its commit
+# frame is complete, and SQLite ignores a transaction without that frame.
+_NOT_WRITTEN_CODES = frozenset(
     {
         sqlite3.SQLITE_BUSY,
         sqlite3.SQLITE_LOCKED,
@@ -47,7 +47,7 @@ _NOT_WRITTEN = frozenset(
         sqlite3.SQLITE_IOERR_WRITE,
     }
 )
-DAMAGED = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
+CORRUPTION_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 
 
 @contextmanager
@@ -63,31 +63,40 @@ def transaction(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def connect(path: Path, busy_timeout_s: float) -> sqlite3.Connection:
-    """Return a connection whose commits are durable once they are confirmed. Raises sqlite3.Error."""
+    """Open a connection that syncs every commit to disk. Raises sqlite3.Error."""
     connection = sqlite3.connect(path, timeout=busy_timeout_s, isolation_level=None)
-    with closed_on_error(connection):
+    with close_on_error(connection):
         connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
     return connection
 
 
-def create_or_check(
+def ensure_schema(
     connection: sqlite3.Connection,
     path: Path,
     fresh_identity: str,
     fresh_head: bytes,
     fresh_start: bytes | None,
 ) -> str:
-    """Create the tables of a new file. Return the file's identity.
+    """Initialize a new file or check the schema version of an existing one. Return the file's identity.
 
-    Raises LogRefused for a file of another format, and sqlite3.Error.
+    Args:
+        connection: An open connection to the file.
+        path: The file path, for error messages.
+        fresh_identity: The UUID to assign to a new file.
+        fresh_head: The encoded head of a new log.
+        fresh_start: The encoded start of a new log, or None if it starts at offset 0.
+
+    Raises:
+        LogRequestRejected: If the schema version is unsupported.
+        sqlite3.Error: If the database operation fails.
     """
     with transaction(connection):
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if version not in (0, _SCHEMA_VERSION):
-            raise LogRefused(
-                f"{path} has format {version}, this release writes {_SCHEMA_VERSION}; "
+            raise LogRequestRejected(
+                f"{path} has format {version}, but this release requires format {_SCHEMA_VERSION}; "
                 "use the release that wrote it"
             )
         if version == 0:
@@ -102,45 +111,49 @@ def create_or_check(
         return identity
 
 
-def space(connection: sqlite3.Connection) -> Space:
-    """Return the size of the file, and its free space."""
-    page_bytes, pages, free = (
+def measure_usage(connection: sqlite3.Connection) -> StoreUsage:
+    """Return the size of the database file and the free space within it."""
+    page_bytes, pages, free_pages = (
         connection.execute(f"PRAGMA {pragma}").fetchone()[0]
         for pragma in ("page_size", "page_count", "freelist_count")
     )
-    return Space(page_bytes * pages, page_bytes * free)
+    return StoreUsage(page_bytes * pages, page_bytes * free_pages)
 
 
 def vacuum_step(connection: sqlite3.Connection) -> bool:
-    """Return some free pages to the system. The result tells whether this had an effect and more pages are left."""
-    before = space(connection).free_bytes
+    """Release a batch of free pages. Return True if progress was made and more free pages remain."""
+    before = measure_usage(connection).free_bytes
     if before:
         # Use a script: for a statement without columns, `execute` takes one step only, which frees one page.
         connection.executescript(f"PRAGMA incremental_vacuum({VACUUM_PAGES})")
-    return 0 < space(connection).free_bytes < before
+    return 0 < measure_usage(connection).free_bytes < before
 
 
 def truncate_wal(connection: sqlite3.Connection) -> None:
-    """Move the content of the write-ahead log into the file, and empty the write-ahead log."""
+    """Checkpoint and truncate the write-ahead log."""
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
-def is_surely_not_written(error: sqlite3.Error) -> bool:
-    """Return whether a transaction that failed with this error certainly left nothing that could take effect later."""
+def is_definitely_not_written(error: sqlite3.Error) -> bool:
+    """Return whether `error` guarantees that the failed transaction will never be applied."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-    return code in _NOT_WRITTEN or primary_code(error) in _NOT_WRITTEN
+    return code in _NOT_WRITTEN_CODES or primary_code(error) in _NOT_WRITTEN_CODES
 
 
-def as_log_error(path: Path, error: sqlite3.Error) -> LogCorrupt | LogRefused | LogUnavailable:
-    """Translate a SQLite error into an error of the log."""
+def as_log_error(
+    path: Path, error: sqlite3.Error
+) -> LogCorrupt | LogRequestRejected | LogUnavailable:
+    """Translate a SQLite error into an event log error."""
     code = primary_code(error)
-    if code in DAMAGED:
+    if code in CORRUPTION_CODES:
         return LogCorrupt(f"{path}: {error}; restore it from a backup or a peer")
-    refusal = refusal_at(path.parent)
-    if refusal:
-        return LogUnavailable(f"{path}: {error}; {refusal}")
+    reason = disk_unwritable_reason(path.parent)
+    if reason:
+        return LogUnavailable(f"{path}: {error}; {reason}")
     if code in {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_CANTOPEN}:
-        return LogRefused(f"{path}: {error}; check its owner and permissions")
+        return LogRequestRejected(f"{path}: {error}; check its owner and permissions")
     if code == sqlite3.SQLITE_IOERR:
-        return LogUnavailable(f"{path}: {error}; look for errors, quotas and limits of its disk")
+        return LogUnavailable(
+            f"{path}: {error}; check the disk for I/O errors, quotas and file size limits"
+        )
     return LogUnavailable(f"{path}: {error}")

@@ -1,13 +1,13 @@
-"""The event log in SQLite, for a single replica or a machine without etcd.
+"""The SQLite implementation of the event log, for a single replica or a machine without etcd.
 
-The log has a database file, and a lock file beside it. The process that holds the lock is leader. All blocking calls
-run in order in one thread of the log. No transaction is open while the code waits for the lock.
+The log consists of a database file and a lock file. The process that holds the lock is the leader. All blocking calls
+run sequentially on a dedicated thread, and no transaction is open while waiting for the lock.
 
-The lock belongs to an open file. It ends with the process, however the process dies, and it does not expire. So a
-paused leader stays leader. This is acceptable, because no second machine could take over.
+The kernel releases the lock when the process exits for any reason. The lock never expires, so a paused leader remains
+the leader. This is acceptable because there is no other machine to fail over to.
 
-If the disk takes no writes, only commits fail. The log can still be opened and read, and it has a leader: the lock
-decides who that is, and the next commit records the election.
+On a full or read-only disk, only writes fail. The log can still be opened and read, and a leader is still elected
+through the lock. The next successful commit persists the election.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from typing import TypeVar
 
 from controller.eventlog import sqlite_file
 from controller.eventlog.disk import (
-    closed_on_error,
-    is_refusal,
-    open_to_read,
+    close_on_error,
+    disk_unwritable_reason,
+    is_unwritable_error,
+    open_read_only,
     primary_code,
-    refusal_at,
 )
 from controller.eventlog.encoding import (
-    Chain,
+    ChainVerifier,
     decode_head,
     encode_commit,
     encode_head,
-    hash_before_in,
+    extract_previous_hash,
 )
 from controller.eventlog.errors import (
     CommitTooLarge,
@@ -54,26 +54,24 @@ from controller.eventlog.port import (
     CommitAt,
     Head,
     Leadership,
-    Reclaimed,
-    Space,
+    ReclaimResult,
+    StoreUsage,
 )
 from controller.eventlog.sqlite_file import (
-    DAMAGED,
+    CORRUPTION_CODES,
     as_log_error,
-    is_surely_not_written,
+    is_definitely_not_written,
     transaction,
 )
 
-POLL_S = 0.2
-"""Interval for checking what other processes changed (a released lock, a new commit), because they do not notify us."""
+POLL_INTERVAL_S = 0.2
+"""Polling interval for changes made by other processes, such as a released lock or a new commit."""
 BUSY_TIMEOUT_S = 5.0
-"""Time limit for another process's transaction: far longer than an append. A backup does not block us."""
-COMMIT_TRIES = 3
-"""Number of attempts for a commit that the disk did not confirm: a short fault passes, a broken disk does not
-recover.
-"""
+"""How long to wait for another process's transaction. Appends are much faster, and backups do not block writers."""
+COMMIT_ATTEMPTS = 3
+"""Number of attempts for a commit whose outcome is unknown. A few are enough to get past a transient I/O error."""
 PAGE_BYTES = 4 * MAX_COMMIT_BYTES
-"""Target size of a page of the tail: larger pages gain no throughput."""
+"""Target size of the pages that `follow` yields. Larger pages do not improve throughput."""
 
 T = TypeVar("T")
 
@@ -81,7 +79,7 @@ _log = logging.getLogger(__name__)
 
 
 class SqliteLeadershipLease:
-    """A leadership held through a lock on a file, which ends with the process, however the process dies."""
+    """Leadership backed by a file lock, which the kernel releases when the process exits."""
 
     def __init__(self, lock: int, leadership: Leadership) -> None:
         self.leadership = leadership
@@ -107,7 +105,7 @@ class SqliteLeadershipLease:
 
 
 class SqliteLog:
-    """One controller's log in one SQLite file, whose identity becomes `fresh_identity` if it is created here."""
+    """A controller's event log in a SQLite file. `fresh_identity` is the UUID to assign if the file is new."""
 
     def __init__(self, path: Path, fresh_identity: str) -> None:
         self._path = path
@@ -116,9 +114,9 @@ class SqliteLog:
         self._identity: str | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sqlite-log")
         self._opened: sqlite3.Connection | None = None
-        #: Whether the file was opened on a disk that takes no writes.
+        #: Whether the file was opened read-only because the disk is not writable.
         self._is_read_only = False
-        #: Token and candidate of the last election, until they are written to the file.
+        #: The fencing token and candidate of the last election, which may not have been persisted yet.
         self._pending_election: tuple[int, str] | None = None
         self._closed = False
         self._appended = asyncio.Event()
@@ -126,7 +124,7 @@ class SqliteLog:
 
     @property
     def identity(self) -> str:
-        """The file's uuid; known once opened. Raises `LogUnavailable` before that."""
+        """The file's UUID. Raises `LogUnavailable` if the log is not open."""
         if self._identity is None:
             raise LogUnavailable("the log is not open yet")
         return self._identity
@@ -144,11 +142,11 @@ class SqliteLog:
         return await self._run(lambda: self._open(head))
 
     async def close(self) -> None:
-        """Implements Log.close. Also releases the lock, because this process will append nothing more."""
+        """Implements Log.close. Also releases the leadership lock."""
         for lease in self._leases:
             await lease.release()
         if not self._closed:
-            # In the thread, after all earlier work: an `open` that was cancelled may still connect.
+            # Queue this behind all pending work, because a cancelled `open` may still be connecting.
             await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
         self._closed = True
         self._thread.shutdown(wait=False)
@@ -161,16 +159,16 @@ class SqliteLog:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
-                f"a commit of {len(commit)} bytes exceeds {MAX_COMMIT_BYTES}; split it"
+                f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
             )
-        appended = await self._run(lambda: self._append(leadership, expected, commit))
+        new_head = await self._run(lambda: self._append(leadership, expected, commit))
         self._appended.set()
         self._appended = asyncio.Event()
-        return appended
+        return new_head
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
         """Implements Log.read."""
-        return await self._run(lambda: self._read(Chain(first_offset), max_bytes))
+        return await self._run(lambda: self._read(ChainVerifier(first_offset), max_bytes))
 
     async def hash_before(self, offset: int) -> bytes:
         """Implements Log.hash_before."""
@@ -184,18 +182,18 @@ class SqliteLog:
         """Implements StoredLog.trim."""
         await self._run(lambda: self._trim(leadership, expected, start))
 
-    async def reclaim(self) -> Reclaimed:
+    async def reclaim(self) -> ReclaimResult:
         """Implements StoredLog.reclaim. Works in small steps, so that appends can run in between."""
         before = await self.space()
         while await self._run(lambda: sqlite_file.vacuum_step(self._connection)):
             pass
         await self._run(lambda: sqlite_file.truncate_wal(self._connection))
         after = await self.space()
-        return Reclaimed(max(0, before.file_bytes - after.file_bytes), stalled_s=0.0)
+        return ReclaimResult(max(0, before.file_bytes - after.file_bytes), stalled_s=0.0)
 
-    async def space(self) -> Space:
+    async def space(self) -> StoreUsage:
         """Implements StoredLog.space."""
-        return await self._run(lambda: sqlite_file.space(self._connection))
+        return await self._run(lambda: sqlite_file.measure_usage(self._connection))
 
     async def note_archived(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""
@@ -223,9 +221,9 @@ class SqliteLog:
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""
-        chain = Chain(first_offset)
+        chain = ChainVerifier(first_offset)
         while True:
-            appended = self._appended
+            append_event = self._appended
             commits: list[CommitAt] = []
             with suppress(LogUnavailable):
                 commits = await self._run(lambda: self._read(chain, PAGE_BYTES))
@@ -233,10 +231,10 @@ class SqliteLog:
                 yield commits
             else:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(appended.wait(), POLL_S)
+                    await asyncio.wait_for(append_event.wait(), POLL_INTERVAL_S)
 
     async def campaign(self, candidate: str, ttl_s: float) -> SqliteLeadershipLease:
-        """Implements Log.campaign. `ttl_s` is ignored, because the lock ends with the process."""
+        """Implements Log.campaign. `ttl_s` is ignored, because a file lock does not expire."""
         logged_error = ""
         while True:
             try:
@@ -249,23 +247,23 @@ class SqliteLog:
                     _log.warning(
                         "cannot acquire leadership until the disk is writable: %s", logged_error
                     )
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _campaign(self, candidate: str) -> SqliteLeadershipLease:
-        held = ExitStack()
+        cleanup = ExitStack()
         try:
-            while (lock := await self._run(lambda: self._try_lock_into(held))) is None:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
+            while (lock := await self._run(lambda: self._try_lock_into(cleanup))) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL_S)
             token = await self._run(lambda: self._elect(candidate))
         except BaseException:
-            # In the thread, after all earlier work: a cancelled attempt may still take the lock.
+            # Queue the release behind all pending work, because a cancelled attempt may still acquire the lock.
             if self._closed:
-                held.close()
+                cleanup.close()
             else:
-                self._thread.submit(held.close)
+                self._thread.submit(cleanup.close)
             raise
         lease = SqliteLeadershipLease(lock, Leadership(token))
-        self._leases = [earlier for earlier in self._leases if earlier.valid] + [lease]
+        self._leases = [existing for existing in self._leases if existing.valid] + [lease]
         return lease
 
     async def current_leader(self) -> str | None:
@@ -273,7 +271,7 @@ class SqliteLog:
         return await self._run(self._current_leader)
 
     async def _run(self, work: Callable[[], T]) -> T:
-        """Run blocking work in the log's own thread, after all earlier work."""
+        """Run a blocking function on the log's worker thread, and translate its errors."""
 
         def run_translating_errors() -> T:
             try:
@@ -282,7 +280,7 @@ class SqliteLog:
                 return work()
             except sqlite3.Error as error:
                 if self._is_read_only:
-                    raise LogUnavailable(f"{self._path}: its disk is not writable") from error
+                    raise LogUnavailable(f"{self._path}: the disk is not writable") from error
                 raise as_log_error(self._path, error) from error
             except OSError as error:
                 raise LogUnavailable(f"{self._path}: {error}") from error
@@ -299,14 +297,14 @@ class SqliteLog:
             raise LogUnavailable(f"{self._path} is not open")
         return self._opened
 
-    def _open(self, fresh: Head) -> Head:
+    def _open(self, initial_head: Head) -> Head:
         if self._opened is not None:
             return self._head()
         self._path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            self._connect(fresh)
+            self._connect(initial_head)
         except sqlite3.OperationalError as error:
-            if not is_refusal(error, self._path.parent) or not self._path.exists():
+            if not is_unwritable_error(error, self._path.parent) or not self._path.exists():
                 raise
             self._connect_to_read(error)
         return self._head()
@@ -316,55 +314,57 @@ class SqliteLog:
             self._opened.close()
             self._opened = None
 
-    def _connect(self, fresh: Head) -> None:
-        head = encode_head(fresh)
-        with closed_on_error(sqlite_file.connect(self._path, BUSY_TIMEOUT_S)) as connection:
-            self._identity = sqlite_file.create_or_check(
+    def _connect(self, initial_head: Head) -> None:
+        head = encode_head(initial_head)
+        with close_on_error(sqlite_file.connect(self._path, BUSY_TIMEOUT_S)) as connection:
+            self._identity = sqlite_file.ensure_schema(
                 connection,
                 self._path,
                 self._fresh_identity,
                 head,
-                head if fresh.next_offset else None,
+                head if initial_head.next_offset else None,
             )
         self._opened, self._is_read_only = connection, False
 
-    def _connect_to_read(self, refusal: sqlite3.Error) -> None:
-        """Open a log whose disk takes no writes. Raises `refusal` if there is no log to read."""
+    def _connect_to_read(self, write_error: sqlite3.Error) -> None:
+        """Open the log read-only on an unwritable disk. Re-raises `write_error` if the log cannot be read."""
         try:
-            with closed_on_error(open_to_read(self._path)) as connection:
+            with close_on_error(open_read_only(self._path)) as connection:
                 self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
         except sqlite3.OperationalError:
-            raise refusal from None
+            raise write_error from None
         self._opened, self._is_read_only = connection, True
 
     def _check_disk_space(self) -> None:
-        """Reopen the file normally once its disk takes writes: another process may write to it from then on."""
-        opened = self._opened
-        if opened is not None and not refusal_at(self._path.parent):
+        """Reopen the file read-write once the disk is writable, because other processes can then modify it."""
+        old_connection = self._opened
+        if old_connection is not None and not disk_unwritable_reason(self._path.parent):
             with suppress(sqlite3.OperationalError):
                 self._connect(self._head())
-                opened.close()
+                old_connection.close()
 
     def _head(self) -> Head:
         return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
 
     def _append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
-        """Try until the disk confirms. The conditions allow at most one attempt to succeed."""
-        appended = expected.after(commit)
+        """Append a commit, retrying if the outcome is unknown. The head check prevents duplicates."""
+        new_head = expected.after(commit)
         stored = encode_commit(expected.hash, commit)
-        for attempt in range(1, COMMIT_TRIES + 1):
+        for attempt in range(1, COMMIT_ATTEMPTS + 1):
             try:
-                self._propose(leadership, expected, appended, stored)
-                return appended
+                self._propose(leadership, expected, new_head, stored)
+                return new_head
             except sqlite3.Error as error:
-                refused = attempt == 1 and is_surely_not_written(error)
-                if refused or primary_code(error) in DAMAGED:
+                is_rejected = attempt == 1 and is_definitely_not_written(error)
+                if is_rejected or primary_code(error) in CORRUPTION_CODES:
                     raise
                 last_error = error
-        raise OutcomeUnknown(f"{self._path}: the disk does not confirm a commit: {last_error}")
+        raise OutcomeUnknown(
+            f"{self._path}: cannot determine whether the commit was written: {last_error}"
+        )
 
     def _propose(
-        self, leadership: Leadership, expected: Head, appended: Head, stored: bytes
+        self, leadership: Leadership, expected: Head, new_head: Head, stored: bytes
     ) -> None:
         connection = self._connection
         with transaction(connection):
@@ -373,16 +373,16 @@ class SqliteLog:
                 return
             self._check_leadership(leadership)
             if head.nonce != expected.nonce:
-                raise LogCorrupt("this is another log than the one opened: its nonce differs")
+                raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
             if head != expected:
-                raise HeadMoved(f"the log ends at {head.next_offset}, not {expected.next_offset}")
+                raise HeadMoved(
+                    f"the log ends at offset {head.next_offset}, expected {expected.next_offset}"
+                )
             connection.execute("INSERT INTO commits VALUES (?, ?)", (expected.next_offset, stored))
-            connection.execute("UPDATE log SET head = ?", (encode_head(appended),))
+            connection.execute("UPDATE log SET head = ?", (encode_head(new_head),))
 
     def _check_leadership(self, leadership: Leadership) -> None:
-        """Raise Fenced unless this is the latest leadership. Record its election if that is not yet written. Call this
-        within a transaction.
-        """
+        """Raise Fenced if the fencing token is stale, and persist a pending election. Requires an open transaction."""
         (token,) = self._connection.execute("SELECT token FROM log").fetchone()
         if (
             self._pending_election is not None
@@ -392,7 +392,9 @@ class SqliteLog:
                 "UPDATE log SET token = ?, candidate = ?", self._pending_election
             )
         elif token != leadership.token:
-            raise Fenced(f"leadership {leadership.token} has ended; {token} is the last one")
+            raise Fenced(
+                f"leadership lost (fencing token {leadership.token}); the current token is {token}"
+            )
 
     def _stored(self, offset: int) -> bytes | None:
         row = self._connection.execute(
@@ -400,7 +402,7 @@ class SqliteLog:
         ).fetchone()
         return row[0] if row else None
 
-    def _read(self, chain: Chain, max_bytes: int) -> list[CommitAt]:
+    def _read(self, chain: ChainVerifier, max_bytes: int) -> list[CommitAt]:
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes
         rows = self._connection.execute(
@@ -437,7 +439,7 @@ class SqliteLog:
             self._check_leadership(leadership)
             if actual != expected:
                 raise HeadMoved(
-                    f"the log starts at {actual.next_offset}, not at {expected.next_offset}"
+                    f"the log starts at offset {actual.next_offset}, expected {expected.next_offset}"
                 )
             connection.execute("UPDATE log SET start = ?", (encode_head(start),))
             connection.execute("DELETE FROM commits WHERE log_offset < ?", (start.next_offset,))
@@ -456,22 +458,22 @@ class SqliteLog:
     def _hash_before(self, offset: int) -> bytes:
         stored = self._stored(offset)
         if stored is not None:
-            return hash_before_in(stored)
+            return extract_previous_hash(stored)
         head = self._head()
         if offset == head.next_offset:
             return head.hash
         if offset > head.next_offset:
-            raise IndexError(f"the log ends at {head.next_offset}, before {offset}")
+            raise IndexError(f"offset {offset} is beyond the end of the log ({head.next_offset})")
         self._refuse_trimmed(offset)
         raise LogCorrupt(f"commit {offset} is missing")
 
-    def _try_lock_into(self, held: ExitStack) -> int | None:
+    def _try_lock_into(self, cleanup: ExitStack) -> int | None:
         if (lock := self._try_lock(fcntl.LOCK_EX)) is not None:
-            held.callback(os.close, lock)
+            cleanup.callback(os.close, lock)
         return lock
 
     def _try_lock(self, kind: int) -> int | None:
-        """Return an open file with the lock, or None if another process holds a conflicting lock."""
+        """Lock the lock file and return its descriptor, or None if another process holds a conflicting lock."""
         try:
             lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -486,18 +488,18 @@ class SqliteLog:
         return lock
 
     def _elect(self, candidate: str) -> int:
-        """Return the token of the next leadership. The caller must hold the lock."""
-        (last,) = self._connection.execute("SELECT token FROM log").fetchone()
-        token: int = max(last, self._pending_election[0] if self._pending_election else 0) + 1
+        """Allocate the next fencing token. The caller must hold the lock."""
+        (last_token,) = self._connection.execute("SELECT token FROM log").fetchone()
+        token: int = max(last_token, self._pending_election[0] if self._pending_election else 0) + 1
         self._pending_election = (token, candidate)
         with suppress(sqlite3.OperationalError), transaction(self._connection):
             self._check_leadership(Leadership(token))
         return token
 
     def _current_leader(self) -> str | None:
-        free = self._try_lock(fcntl.LOCK_SH)
-        if free is not None:
-            os.close(free)
+        probe_lock = self._try_lock(fcntl.LOCK_SH)
+        if probe_lock is not None:
+            os.close(probe_lock)
             return None
         candidate: str = self._connection.execute("SELECT candidate FROM log").fetchone()[0]
         return candidate

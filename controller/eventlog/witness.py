@@ -1,7 +1,6 @@
-"""Detects whether a log is still the one that this replica knows.
+"""Detects whether the log was rolled back or replaced since this replica last used it.
 
-The witness is a small file on the local disk. It records which log this replica saw last, where it ended, and its hash
-there.
+The witness is a small local file that records the store identity and the last log head that this replica saw.
 """
 
 from __future__ import annotations
@@ -22,28 +21,28 @@ class Witness:
 
     identity: str
     head: Head
-    #: The token of this replica's latest leadership since the last restore, or 0.
+    #: This replica's most recent fencing token since the last restore, or 0.
     fencing_token: int = 0
 
     @property
     def log_id(self) -> str:
-        """A short name of the log, for people. A restore keeps it."""
+        """A short log ID for display. It is preserved by a restore."""
         return self.head.nonce[:4].hex()
 
 
 class Continuity(enum.Enum):
-    """How a log relates to what the witness saw."""
+    """The result of comparing a log with the witness."""
 
     SAME = enum.auto()
-    """Everything that the witness saw is still there."""
+    """The log still contains every witnessed commit."""
     REWOUND = enum.auto()
-    """The same log, but its last known commits are missing or different: it was set back."""
+    """The log was rolled back: the last witnessed commits are missing or different."""
     OTHER_LOG = enum.auto()
-    """Another store, or a newly created log."""
+    """The store is different, or the log was recreated."""
 
 
-async def continues(log: Log, head: Head, seen: Head) -> bool:
-    """Return whether the log, whose head was just read, contains the history that ends at `seen`.
+async def contains_history(log: Log, head: Head, seen: Head) -> bool:
+    """Return whether the log, whose current head is `head`, contains the history that ends at `seen`.
 
     Raises LogUnavailable, LogCorrupt.
     """
@@ -62,15 +61,16 @@ async def check_continuity(witness: Witness, log: Log) -> Continuity:
     head = await log.head()
     if witness.head.nonce != head.nonce:
         return Continuity.OTHER_LOG
-    if not await continues(log, head, witness.head):
+    if not await contains_history(log, head, witness.head):
         return Continuity.REWOUND
     return Continuity.SAME if witness.identity == log.identity else Continuity.OTHER_LOG
 
 
 async def is_lost(witness: Witness, log: Log) -> bool:
-    """Whether the store has none of the commits that the witness saw. Raises LogUnavailable, LogRefused, LogCorrupt.
+    """Return whether all witnessed commits are missing from the store.
 
-    No log is created: an empty one would be in the way of a restore.
+    This never creates the log, because an empty log would block a restore. Raises LogUnavailable, LogRequestRejected,
+    LogCorrupt.
     """
     if not witness.head.next_offset:
         return False
@@ -81,7 +81,7 @@ async def is_lost(witness: Witness, log: Log) -> bool:
 
 
 class WitnessFile:
-    """The witness file on the local disk. Its methods block for an fsync."""
+    """The witness file on the local disk. All methods block."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -100,16 +100,16 @@ class WitnessFile:
                 nonce=bytes.fromhex(fields["nonce"]),
             )
             if len(head.hash) != HASH_BYTES or len(head.nonce) != NONCE_BYTES:
-                raise ValueError("hash or nonce has a wrong length")
+                raise ValueError("invalid hash or nonce length")
             return Witness(str(fields["identity"]), head, int(fields.get("fencing_token", 0)))
         except (ValueError, KeyError, TypeError) as error:
             raise LogCorrupt(
-                f"{self._path} is unreadable ({error}); "
-                "if the log is known to be sound, remove this file to trust the log as it is"
+                f"failed to parse {self._path} ({error}); if you are sure that the log is intact, "
+                "delete this file to accept the log in its current state"
             ) from error
 
     def store(self, witness: Witness) -> None:
-        """Replace the witness atomically: after a crash, the file holds the old or the new one. Raises OSError."""
+        """Replace the witness file atomically and durably. Raises OSError."""
         fields = {
             "identity": witness.identity,
             "nonce": witness.head.nonce.hex(),
@@ -121,5 +121,5 @@ class WitnessFile:
         write_durably(self._path, json.dumps(fields).encode())
 
     def remove(self) -> None:
-        """Forget the witness. Raises OSError."""
+        """Delete the witness file. Raises OSError."""
         self._path.unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from controller.config.sections import EtcdAccessSection, LogSection
-from controller.eventlog.errors import LogError, LogRefused
+from controller.eventlog.errors import LogError, LogRequestRejected
 from controller.eventlog.etcd.program import find_etcd
 from controller.replica.configured_log import external_log_exists
 from souverix.settings.options import combined, option
@@ -79,14 +79,14 @@ class LogOptions:
         return {"kind": "etcd", "etcd_binary": binary}
 
     def check_visible_to_unit(self) -> None:
-        """Raises `LogRefused` if the systemd unit's sandbox hides the etcd executable or a credential file."""
+        """Raises `LogRequestRejected` if the systemd unit's sandbox hides the etcd executable or a credential file."""
         files = [self.etcd_ca, self.etcd_cert, self.etcd_key, self.etcd_password_file]
         if self.log == "etcd" and self.etcd_endpoints is None:
             files.append(shutil.which(self.etcd_binary))
         for file in filter(None, files):
             for path in (os.path.abspath(file), os.path.realpath(file)):
                 if any(map(Path(path).is_relative_to, HIDDEN_FROM_UNIT)):
-                    raise LogRefused(
+                    raise LogRequestRejected(
                         f"the controller's systemd unit cannot access {path}, because it is in a home or temporary "
                         "directory. Put executables in /usr/local/bin, and credentials in /etc/souverix."
                     )
@@ -130,8 +130,12 @@ class LogOptions:
         try:
             exists = asyncio.run(external_log_exists(section))
         except LogError as error:
-            raise LogRefused(f"cannot use the cluster at --etcd-endpoints: {error}") from error
+            raise LogRequestRejected(
+                f"cannot use the cluster at --etcd-endpoints: {error}"
+            ) from error
         if exists:
-            raise LogRefused(f"etcd already has a log at {prefix}. Choose another --etcd-prefix.")
+            raise LogRequestRejected(
+                f"etcd already has a log at {prefix}. Choose another --etcd-prefix."
+            )
         dotted_access = {f"access.{name}": value for name, value in access.items()}
         return {"kind": "etcd", "endpoints": endpoints, "prefix": prefix, **dotted_access}

@@ -20,8 +20,8 @@ from controller.config.named_files import KEY_DIRECTORY, list_referenced_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd.program import find_etcd
-from controller.eventlog.local_log import MEMBER
-from controller.eventlog.membership import FILE as MEMBERSHIP_FILE
+from controller.eventlog.local_log import MEMBER_DIR
+from controller.eventlog.membership import MEMBERSHIP_FILE as MEMBERSHIP_FILE
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
 from controller.install.host import (
@@ -221,7 +221,7 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
                 f"the replicas keep data in {directory}, but {problem}: make it for that user, and repeat this command"
             )
     if config.log.member_address:
-        directory = config.controller.data_dir / MEMBER
+        directory = config.controller.data_dir / MEMBER_DIR
         directory.mkdir(mode=0o700, exist_ok=True)
         write_file(directory / MEMBERSHIP_FILE, files[MEMBERSHIP], private=True)
     else:

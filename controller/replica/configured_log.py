@@ -14,12 +14,18 @@ from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.embedded_etcd import EmbeddedEtcd
-from controller.eventlog.errors import LogRefused
-from controller.eventlog.etcd.access import Access, Password, TlsFiles
+from controller.eventlog.errors import LogRequestRejected
+from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
 from controller.eventlog.etcd.program import find_etcd
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
-from controller.eventlog.local_log import MEMBER, OWN_ETCD, SQLITE, MovedLog, is_shared
+from controller.eventlog.local_log import (
+    EMBEDDED_ETCD_DIR,
+    MEMBER_DIR,
+    SQLITE_FILE,
+    MovedLog,
+    is_shared,
+)
 from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
@@ -59,12 +65,12 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
     async with contextlib.AsyncExitStack() as stack:
         log: StoredLog
         if config.log.kind == "sqlite":
-            log = SqliteLog(directory / SQLITE, uuid.uuid4().hex)
+            log = SqliteLog(directory / SQLITE_FILE, uuid.uuid4().hex)
         elif config.log.endpoints:
             log = EtcdLog(_access(config.log), config.log.prefix)
         else:
             member = _member_of(config)
-            own = directory / (MEMBER if member else OWN_ETCD)
+            own = directory / (MEMBER_DIR if member else EMBEDDED_ETCD_DIR)
             embedded = EmbeddedEtcd(config.log.etcd_binary, own, member)
             await stack.enter_async_context(embedded)
             log = EtcdLog(embedded.access, config.log.prefix, own_directory=own)
@@ -92,19 +98,19 @@ def locked(data_dir: Path) -> Iterator[None]:
 def found_cluster(config: ControllerConfig) -> None:
     """Makes this replica the first member of a new cluster, if its settings ask for one and it has none.
 
-    Raises `OSError`, `LogRefused`.
+    Raises `OSError`, `LogRequestRejected`.
     """
     if config.log.member_address and membership_of(config) is None:
-        Membership.of_new_cluster().write(config.controller.data_dir / MEMBER)
+        Membership.of_new_cluster().write(config.controller.data_dir / MEMBER_DIR)
 
 
 def membership_of(config: ControllerConfig) -> Membership | None:
-    """Returns the cluster to which this replica belongs, or None. Raises `OSError`, `LogRefused`."""
-    directory = config.controller.data_dir / MEMBER
+    """Returns the cluster to which this replica belongs, or None. Raises `OSError`, `LogRequestRejected`."""
+    directory = config.controller.data_dir / MEMBER_DIR
     try:
         return Membership.read(directory)
     except (ValueError, TypeError) as error:
-        raise LogRefused(f"the membership in {directory} is unreadable: {error}") from error
+        raise LogRequestRejected(f"the membership in {directory} is unreadable: {error}") from error
 
 
 def _member_of(config: ControllerConfig) -> ClusterMember | None:
@@ -133,7 +139,7 @@ def _refuse_moved(config: ControllerConfig) -> None:
 
 
 def check_log_settings(config: ControllerConfig) -> None:
-    """Loads what opening the log needs, and opens nothing. Raises `ConfigError`, `LogRefused`."""
+    """Loads what opening the log needs, and opens nothing. Raises `ConfigError`, `LogRequestRejected`."""
     _refuse_moved(config)
     if config.log.kind == "sqlite":
         return
@@ -168,7 +174,7 @@ def _make_private(directory: Path) -> None:
         _log.warning("data directory is readable by other users", extra=fields)
 
 
-def _access(settings: LogSection) -> Access:
+def _access(settings: LogSection) -> EtcdAccess:
     section = settings.access
     tls = None
     if section.ca:
@@ -185,5 +191,5 @@ def _access(settings: LogSection) -> Access:
             raise ConfigError(
                 f"log.access.password_file {section.password_file!r} cannot be read: {error.strerror}"
             ) from error
-        password = Password(section.user, secret)
-    return Access(settings.endpoints, tls, password, section.allow_lossy_versions)
+        password = EtcdPassword(section.user, secret)
+    return EtcdAccess(settings.endpoints, tls, password, section.allow_lossy_versions)

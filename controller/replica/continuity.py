@@ -29,14 +29,14 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogLost, LogReplaced
 from controller.eventlog.etcd_log import EtcdLog
-from controller.eventlog.local_log import is_shared, local_logs
+from controller.eventlog.local_log import find_local_logs, is_shared
 from controller.eventlog.port import EMPTY_HASH, Head, Log
 from controller.eventlog.witness import (
     Continuity,
     Witness,
     WitnessFile,
     check_continuity,
-    continues,
+    contains_history,
     is_lost,
 )
 from federation.state.state import State
@@ -70,7 +70,7 @@ async def open_and_check(
         witness is not None
         and is_shared(config)
         and config.log.abandon != witness.log_id
-        and (left := local_logs(data_dir))
+        and (left := find_local_logs(data_dir))
         and await is_lost(witness, log)
     ):
         raise LogLost(
@@ -173,7 +173,7 @@ class ContinuityGuard:
         except LogReplaced as error:
             self._mismatch = str(error)
         else:
-            if head == self.applied or await continues(self._log, head, applied):
+            if head == self.applied or await contains_history(self._log, head, applied):
                 return head
             self._mismatch = (
                 f"the stored log ({head.next_offset} commits) does not continue the "

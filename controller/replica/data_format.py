@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from controller.config.sections import ConfigError
-from controller.eventlog.local_log import OWN_ETCD, SQLITE
+from controller.eventlog.local_log import EMBEDDED_ETCD_DIR, SQLITE_FILE
 from controller.replica.continuity import WITNESS_FILE
 from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 
 DATA_FORMAT = DirectoryFormat(
     version=1,
-    data_files=(WITNESS_FILE, "store.sqlite", SQLITE, OWN_ETCD),
+    data_files=(WITNESS_FILE, "store.sqlite", SQLITE_FILE, EMBEDDED_ETCD_DIR),
     start_over="set the controller up again with `souverix-controller init` or `join`",
 )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from controller.eventlog.errors import Fenced, LogRefused, LogUnavailable
+from controller.eventlog.errors import Fenced, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import Leadership, Log
 from controller.replica.journal import Journal
 
@@ -40,7 +40,7 @@ class DurableRecord:
         except Fenced:
             # The caller runs as part of the leadership, and is about to be cancelled.
             await asyncio.Event().wait()
-        except (LogUnavailable, LogRefused) as error:
+        except (LogUnavailable, LogRequestRejected) as error:
             if str(error) != self._logged_error:
                 self._logged_error = str(error)
                 _log.warning(

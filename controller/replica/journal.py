@@ -28,7 +28,7 @@ from controller.eventlog.errors import (
     Fenced,
     HeadMoved,
     LogError,
-    LogRefused,
+    LogRequestRejected,
     LogUnavailable,
 )
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
@@ -264,7 +264,7 @@ class Journal:
         except (LogUnavailable, CommitTooLarge) as error:
             self._refuse_in_flight(error)
             return
-        except (Fenced, HeadMoved, LogRefused) as error:
+        except (Fenced, HeadMoved, LogRequestRejected) as error:
             closed = JournalClosed(f"the leadership is lost, and nothing was written: {error}")
             self._refuse_in_flight(closed)
             self._fail(closed)

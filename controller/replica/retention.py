@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from controller.config.history import DomainHistorySection, HistoryRetention, HistorySection
 from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.eventlog.archive.progress import Progress
+from controller.eventlog.archive.progress import PruningProgress
 from controller.eventlog.archive.segment import Segment
 from controller.eventlog.child_process import run_module
 from controller.eventlog.errors import LogError
@@ -30,7 +30,7 @@ from federation.storage.retention import may_shorten
 from souverix.internal.v1 import event_pb2
 
 if TYPE_CHECKING:
-    from controller.eventlog.archive.copies import Copies
+    from controller.eventlog.archive.copies import SegmentCopies
 
 _log = logging.getLogger(__name__)
 
@@ -159,14 +159,16 @@ class Retention:
             if any(part.level for part in parts):
                 await self._shorten(parts, cutoffs)
         # Nothing counts as finished: the domain may keep its history for longer than the others.
-        await self._save_progress(Progress(held=[each for each in on_hold if each not in cutoffs]))
-
-    async def _progress(self) -> Progress:
-        return await asyncio.to_thread(
-            Progress.read, self._log.directory.path, self._replica.log_nonce
+        await self._save_progress(
+            PruningProgress(held=[each for each in on_hold if each not in cutoffs])
         )
 
-    async def _save_progress(self, progress: Progress) -> None:
+    async def _progress(self) -> PruningProgress:
+        return await asyncio.to_thread(
+            PruningProgress.read, self._log.directory.path, self._replica.log_nonce
+        )
+
+    async def _save_progress(self, progress: PruningProgress) -> None:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
 
     async def make_room(self, now_ms: int) -> None:
@@ -240,11 +242,11 @@ class Retention:
         )
 
 
-def _copies(location: str) -> Copies:
+def _copies(location: str) -> SegmentCopies:
     try:
-        from controller.eventlog.archive.copies import Copies  # its dependency is optional
+        from controller.eventlog.archive.copies import SegmentCopies  # its dependency is optional
 
-        return Copies(location)
+        return SegmentCopies(location)
     except ImportError as error:
         raise ConfigError(
             f"history.copies is set, and {error.name} is not installed: run pip install '.[archive]'"

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, shortened_segment
+from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, build_pruned_segment
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Lane, Origin, StreamId
 from federation.storage.retention import Superseded, shorten
@@ -84,7 +84,7 @@ def run_job(job: Job) -> int:
             superseded.scan(event_pb2.Commit.FromString(commit))
     for parts, commits in _joined(directory, segments, superseded.events):
         remaining = [(each.offset, each.SerializeToString()) for each in shorten(commits, {})]
-        directory.write(shortened_segment(parts, remaining), remaining)
+        directory.write(build_pruned_segment(parts, remaining), remaining)
     return sum(map(len, superseded.events.values()))
 
 

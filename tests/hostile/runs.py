@@ -17,7 +17,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite
@@ -190,7 +190,7 @@ class _Believed:
 
 
 async def _log_of(federation: LocalFederation) -> list[bytes]:
-    log = EtcdLog(Access([federation.etcd_endpoint(REGION)]), federation.log_prefix(REGION))
+    log = EtcdLog(EtcdAccess([federation.etcd_endpoint(REGION)]), federation.log_prefix(REGION))
     await log.open(os.urandom(16))
     commits: list[bytes] = []
     while page := await log.read(len(commits), READ_BYTES):

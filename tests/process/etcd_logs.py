@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
-from controller.eventlog.etcd.access import Access, Password
+from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import OutcomeUnknown, SpaceExceeded
 from controller.eventlog.etcd_log import EtcdLog
@@ -22,9 +22,9 @@ POLL_S = 0.005
 
 
 @asynccontextmanager
-async def opened(*endpoints: str, password: Password | None = None) -> AsyncIterator[EtcdLog]:
+async def opened(*endpoints: str, password: EtcdPassword | None = None) -> AsyncIterator[EtcdLog]:
     """Opens the log below PREFIX at these endpoints."""
-    log = EtcdLog(Access(endpoints=endpoints, password=password), PREFIX)
+    log = EtcdLog(EtcdAccess(endpoints=endpoints, password=password), PREFIX)
     try:
         await log.open(NONCE)
         yield log
@@ -42,7 +42,7 @@ async def read_all(log: Log) -> list[CommitAt]:
 
 async def use_up_quota(endpoint: str) -> int:
     """Writes one key of another's until etcd takes no more. Returns the revision of the last write."""
-    async with Etcd(Access(endpoints=[endpoint])) as raw:
+    async with Etcd(EtcdAccess(endpoints=[endpoint])) as raw:
         revision = 0
         while True:
             try:

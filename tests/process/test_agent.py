@@ -25,7 +25,7 @@ import pytest
 from google.protobuf import struct_pb2
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from controller.eventlog.encoding import Chain
+from controller.eventlog.encoding import ChainVerifier
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.internal.v1 import event_pb2
@@ -143,7 +143,7 @@ class Fleet:
         path = self.federation.data_dir(TOP) / "log.sqlite"
         with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
             rows = database.execute("SELECT log_offset, stored FROM commits ORDER BY log_offset")
-            chain = Chain(0)
+            chain = ChainVerifier(0)
             commits = [event_pb2.Commit.FromString(chain.take(*row)[1]) for row in rows]
         found: dict[int, list[int]] = {}
         for run in (run for commit in commits for run in commit.runs):

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from tests.contract.log_steps import NewLog
 from tests.contract.suite import StoredLogContract
@@ -35,5 +35,5 @@ class TestEtcdLog(StoredLogContract):
         prefix = f"/contract/{uuid4()}"
         # Only a supervised etcd gives space back.
         return lambda: EtcdLog(
-            Access([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data
+            EtcdAccess([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data
         )

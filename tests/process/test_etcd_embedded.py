@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from controller.eventlog.embedded_etcd import EmbeddedEtcd, make_certificates
-from controller.eventlog.errors import LogRefused, LogUnavailable
+from controller.eventlog.embedded_etcd import EmbeddedEtcd, create_certificates
+from controller.eventlog.errors import LogRequestRejected, LogUnavailable
 from controller.eventlog.etcd import connection
-from controller.eventlog.etcd.access import Access, TlsFiles
+from controller.eventlog.etcd.access import EtcdAccess, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from tests.process.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, read_all
 from tests.processes import ProcessStarter
@@ -98,14 +98,14 @@ async def test_it_dies_when_its_owner_is_killed(
 
 
 def test_its_certificates_do_not_expire_while_a_controller_runs(tmp_path: Path) -> None:
-    make_certificates(tmp_path)
+    create_certificates(tmp_path)
     for name in ("ca.pem", "cert.pem"):
         certificate = x509.load_pem_x509_certificate((tmp_path / name).read_bytes())
         assert certificate.not_valid_after_utc.year == 9999
 
 
 async def test_a_missing_program_is_named_with_the_next_step(tmp_path: Path) -> None:
-    with pytest.raises(LogRefused, match=r"no-such-etcd.*Install etcd"):
+    with pytest.raises(LogRequestRejected, match=r"no-such-etcd.*Install etcd"):
         await EmbeddedEtcd("no-such-etcd", tmp_path / "etcd").start()
 
 
@@ -126,8 +126,8 @@ async def test_nobody_speaks_with_it_in_clear_or_without_its_certificate(
         assert own is not None
         assert own.key is not None
         assert own.key.stat().st_mode & 0o777 == 0o600
-        for tls in (None, TlsFiles(own.authority), make_certificates(tmp_path / "others")):
-            log = EtcdLog(Access(etcd.access.endpoints, tls=tls), PREFIX)
+        for tls in (None, TlsFiles(own.authority), create_certificates(tmp_path / "others")):
+            log = EtcdLog(EtcdAccess(etcd.access.endpoints, tls=tls), PREFIX)
             try:
                 with pytest.raises(LogUnavailable):
                     await log.open(NONCE)

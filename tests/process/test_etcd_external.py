@@ -16,9 +16,9 @@ from grpc import StatusCode, aio
 
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.errors import LogRefused
+from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd import connection, watch
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import Metadata
 from controller.eventlog.etcd.errors import OutcomeUnknown
@@ -60,7 +60,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
         storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
         assert storage.store is None or storage.store.file_bytes > 0
 
-    with pytest.raises(LogRefused, match="give an etcd user and password"):
+    with pytest.raises(LogRequestRejected, match="give an etcd user and password"):
         async with opened(etcd.endpoint):
             pytest.fail("opened the log without a password")
 
@@ -142,7 +142,7 @@ async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
 ) -> None:
     """A member that is defragmenting misses lease renewals, so the client closes its channel."""
     monkeypatch.setattr(connection, "CHANNEL_GRACE_S", 0.05)
-    async with Etcd(Access([etcd.endpoint])) as client:
+    async with Etcd(EtcdAccess([etcd.endpoint])) as client:
         member = await client.member(math.inf)
         etcd.pause()
         while (await client.probe_endpoints(b"any"))[etcd.endpoint].is_up:
@@ -158,7 +158,7 @@ async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
 
 
 async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as log, Etcd(Access([etcd.endpoint])) as other_user:
+    async with opened(etcd.endpoint) as log, Etcd(EtcdAccess([etcd.endpoint])) as other_user:
         revision = (await other_user.put(b"other", b"old")).header.revision
         await other_user.put(b"other", b"new")
         lease = await log.campaign("a", PATIENCE_S)
@@ -201,7 +201,7 @@ async def test_a_learner_among_the_endpoints_is_skipped(
 async def test_a_quiet_follower_keeps_its_watch_and_misses_nothing(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch, loses_events: bool
 ) -> None:
-    monkeypatch.setattr(watch, "QUIET_S", 0.05)
+    monkeypatch.setattr(watch, "IDLE_INTERVAL_S", 0.05)
     quiet_periods_by_watch: list[int] = []
     seen: list[CommitAt] = []
 

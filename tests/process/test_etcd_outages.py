@@ -14,7 +14,7 @@ import pytest
 
 from controller.eventlog.errors import Fenced, LogError
 from controller.eventlog.etcd import watch as watch_module
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_leadership import campaign
@@ -77,7 +77,7 @@ async def test_what_was_acknowledged_survives_kills_of_etcd_under_writes(
 async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
-    access = Access(endpoints=[etcd.endpoint])
+    access = EtcdAccess(endpoints=[etcd.endpoint])
     seen: list[CommitAt] = []
     async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby, Etcd(access) as raw:
         lease = await log.campaign("a", PATIENCE_S)
@@ -100,8 +100,8 @@ async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
 async def test_a_watch_behind_the_compaction_is_told_so(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_module, "QUIET_S", PATIENCE_S)
-    async with Etcd(Access(endpoints=[etcd.endpoint])) as raw:
+    monkeypatch.setattr(watch_module, "IDLE_INTERVAL_S", PATIENCE_S)
+    async with Etcd(EtcdAccess(endpoints=[etcd.endpoint])) as raw:
         first = await raw.put(b"key", b"1")
         await raw.put(b"key", b"2")
         last = await raw.put(b"key", b"3")
@@ -116,7 +116,7 @@ async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_leader(
     etcd: EtcdProcess,
 ) -> None:
     # etcd 3.4.23: a watch that starts at the compacted revision misses a delete there, without an error.
-    access = Access(endpoints=[etcd.endpoint])
+    access = EtcdAccess(endpoints=[etcd.endpoint])
     async with Etcd(access) as raw, Etcd(access) as far:
         leader = await campaign(raw, b"leader", "a", PATIENCE_S)
         watching, gone = asyncio.Event(), asyncio.Event()
@@ -157,7 +157,7 @@ async def test_a_follower_resumes_without_loss_or_repeat(etcd: EtcdProcess, link
 async def test_a_follower_leaves_a_member_that_hangs(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_module, "QUIET_S", 0.3)
+    monkeypatch.setattr(watch_module, "IDLE_INTERVAL_S", 0.3)
     async with opened(etcd.endpoint) as log, opened(link.endpoint, etcd.endpoint) as standby:
         lease = await log.campaign("a", PATIENCE_S)
         seen: list[CommitAt] = []

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controller.eventlog.errors import LogLost
-from controller.eventlog.etcd.access import Access, Password
+from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
@@ -102,11 +102,11 @@ def fence_of(running: RunningReplica) -> tuple[int, ...]:
 class EtcdStore:
     def __init__(self, etcd: EtcdProcess) -> None:
         self.etcd = etcd
-        self.password: Password | None = None
+        self.password: EtcdPassword | None = None
         self.restore_flags: list[str] = []
 
     def new_log(self) -> EtcdLog:
-        return EtcdLog(Access([self.etcd.endpoint], password=self.password), PREFIX)
+        return EtcdLog(EtcdAccess([self.etcd.endpoint], password=self.password), PREFIX)
 
     async def save(self, name: str) -> None:
         await asyncio.to_thread(self.etcd.save_snapshot, name)
@@ -166,7 +166,7 @@ class TestEtcdRestore(RestoreContract):
     ) -> None:
         await self._extend(start, "before")
         await store.save("snapshot")
-        async with Etcd(Access([store.etcd.endpoint])) as other_user:
+        async with Etcd(EtcdAccess([store.etcd.endpoint])) as other_user:
             for _ in range(50):
                 await other_user.put(b"other", b"")
         replicas = [await start("r1"), await start("r2")]
@@ -203,7 +203,7 @@ class TestEtcdRestore(RestoreContract):
     ) -> None:
         await self._extend(start, "before")
         await store.save("snapshot")
-        async with Etcd(Access([store.etcd.endpoint])) as other_user:
+        async with Etcd(EtcdAccess([store.etcd.endpoint])) as other_user:
             for _ in range(50):
                 await other_user.put(b"other", b"")
         leader = await start("r1")

@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controller.config.file import load_config
-from controller.eventlog.errors import LogRefused, LogUnavailable
+from controller.eventlog.errors import LogRequestRejected, LogUnavailable
 from controller.eventlog.etcd import connection
-from controller.eventlog.etcd.access import Access, Password, TlsFiles
+from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import CommitAt
 from controller.replica.configured_log import open_store
@@ -30,7 +30,7 @@ from tests.processes import ProcessStarter
 from tools.lab.waiting import until
 
 VALID_FOR = datetime.timedelta(hours=1)
-PASSWORD = Password("controller", "correct-horse-battery-staple")
+PASSWORD = EtcdPassword("controller", "correct-horse-battery-staple")
 
 
 @dataclass(frozen=True)
@@ -118,10 +118,10 @@ class SecuredEtcd:
         self,
         *,
         tls: TlsFiles | None = None,
-        password: Password | None = PASSWORD,
+        password: EtcdPassword | None = PASSWORD,
         prefix: str = PREFIX,
     ) -> EtcdLog:
-        access = Access(
+        access = EtcdAccess(
             endpoints=[f"https://{self.process.endpoint}"],
             tls=tls or self.authority.issue("replica"),
             password=password,
@@ -250,9 +250,9 @@ async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(
 
 
 async def test_a_wrong_password_is_refused(secured: SecuredEtcd) -> None:
-    log = secured.log(password=Password(PASSWORD.user, "guess"))
+    log = secured.log(password=EtcdPassword(PASSWORD.user, "guess"))
     try:
-        with pytest.raises(LogRefused, match="does not let user 'controller' in"):
+        with pytest.raises(LogRequestRejected, match="does not let user 'controller' in"):
             await log.open(NONCE)
     finally:
         await log.close()
@@ -261,7 +261,7 @@ async def test_a_wrong_password_is_refused(secured: SecuredEtcd) -> None:
 async def test_no_password_is_refused_with_the_next_step(secured: SecuredEtcd) -> None:
     log = secured.log(password=None)
     try:
-        with pytest.raises(LogRefused):
+        with pytest.raises(LogRequestRejected):
             await log.open(NONCE)
     finally:
         await log.close()
@@ -270,7 +270,7 @@ async def test_no_password_is_refused_with_the_next_step(secured: SecuredEtcd) -
 async def test_a_prefix_of_someone_else_is_refused(secured: SecuredEtcd) -> None:
     log = secured.log(prefix="/souverix/global")
     try:
-        with pytest.raises(LogRefused, match="permission denied"):
+        with pytest.raises(LogRequestRejected, match="permission denied"):
             await log.open(NONCE)
     finally:
         await log.close()

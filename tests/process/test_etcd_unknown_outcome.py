@@ -86,7 +86,7 @@ async def test_an_outcome_that_cannot_be_found_out_is_called_unknown(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_log, "RESOLVE_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(connection, "TRY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(connection, "ATTEMPT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 1.0)
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)

@@ -12,10 +12,10 @@ from uuid import uuid4
 import pytest
 
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
-from controller.eventlog.errors import Fenced, LogError, LogLost, LogRefused
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.errors import Fenced, LogError, LogLost, LogRequestRejected
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
-from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImport
+from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImporter
 from controller.eventlog.local_log import MovedLog
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership
 from controller.eventlog.witness import Continuity, Witness
@@ -130,7 +130,7 @@ async def test_a_trimmed_log_moves_from_its_start(
     ("owner", "step", "can_be_served"),
     [
         (MovedLog, "write", "old"),
-        (EtcdImport, "publish", "neither"),
+        (EtcdImporter, "publish", "neither"),
         (moving, "_put_away", "new"),
     ],
 )
@@ -175,7 +175,7 @@ async def test_a_prefix_with_another_log_is_refused(
     if is_complete:
         await move(other_moved)
     await serve(old, COMMITS[:3])
-    with pytest.raises(LogRefused, match="holds another log"):
+    with pytest.raises(LogRequestRejected, match="holds another log"):
         await move(new)
     await serve(old, [b"goes on"])
     await move(other_moved)
@@ -190,15 +190,15 @@ async def test_an_old_log_does_not_move_a_second_time(
     await serve(new, [b"only in etcd"])
     data_dir = old.controller.data_dir
     (data_dir / "log.sqlite.moved").rename(data_dir / "log.sqlite")
-    with pytest.raises(LogRefused, match="already"):
+    with pytest.raises(LogRequestRejected, match="already"):
         await move(with_log(new, prefix="/elsewhere"))
     prefix = new.log.prefix.encode()
-    async with Etcd(Access([etcd.endpoint])) as client:
+    async with Etcd(EtcdAccess([etcd.endpoint])) as client:
         await client.txn([], [delete_range(prefix, prefix_end(prefix))])
-    with pytest.raises(LogRefused, match="restore a backup"):
+    with pytest.raises(LogRequestRejected, match="restore a backup"):
         await move(new)
     (data_dir / "log-moved.json").unlink()
-    with pytest.raises(LogRefused, match="not the log that this replica has served last"):
+    with pytest.raises(LogRequestRejected, match="not the log that this replica has served last"):
         await move(new)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 
 from controller.eventlog.embedded_etcd import EmbeddedEtcd
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Identity, StreamId
 from souverix.v1 import controller_pb2
@@ -68,7 +68,7 @@ async def _write(federation: LocalFederation, events: int) -> ZoneLogWriter:
             await stack.enter_async_context(etcd)
             access = etcd.access
         else:
-            access = Access([federation.etcd_endpoint(ZONE)])
+            access = EtcdAccess([federation.etcd_endpoint(ZONE)])
         return await write_zone_log(
             access,
             federation.log_prefix(ZONE),

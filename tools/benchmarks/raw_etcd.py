@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -39,7 +39,7 @@ class BareEtcds:
 
 async def put_rate(endpoint: str, values: Sequence[bytes], in_flight: int) -> float:
     """Returns puts per second, each with its own key, with a number of concurrent ones."""
-    async with Etcd(Access([endpoint])) as etcd:
+    async with Etcd(EtcdAccess([endpoint])) as etcd:
         numbered = iter(enumerate(values))
 
         async def put_some() -> None:
@@ -53,7 +53,7 @@ async def put_rate(endpoint: str, values: Sequence[bytes], in_flight: int) -> fl
 
 async def fill(endpoint: str, values: Sequence[bytes]) -> None:
     """Writes the values for a mirror."""
-    async with Etcd(Access([endpoint])) as etcd:
+    async with Etcd(EtcdAccess([endpoint])) as etcd:
         numbered = iter(enumerate(values))
 
         async def put_some() -> None:
@@ -74,7 +74,7 @@ async def mirror_rate(source: str, target: str, count: int, target_prefix: str) 
         f"--dest-prefix={target_prefix}/",
         target,
     ]
-    async with Etcd(Access([target])) as etcd:
+    async with Etcd(EtcdAccess([target])) as etcd:
         began_s = time.perf_counter()
         mirror = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL

@@ -22,9 +22,9 @@ from typing import Any
 
 import grpc
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd, prefix_end
-from controller.eventlog.etcd_layout import Layout
+from controller.eventlog.etcd_layout import KeyLayout
 from souverix.fleetsim.host import SyntheticHost
 from souverix.internal.v1 import event_pb2
 from souverix.node.agent import Agent
@@ -235,7 +235,7 @@ def _numbered(database: Database) -> int:
 
 async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: int) -> int:
     """Returns the size of the commits from one offset up to another, which is not included."""
-    layout = Layout(federation.log_prefix(domain))
+    layout = KeyLayout(federation.log_prefix(domain))
     first, last = layout.commit(begin), layout.commit(end)
     return await _stored_bytes(federation.etcd_endpoint(domain), first, last, end - begin)
 
@@ -243,7 +243,7 @@ async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: 
 async def _stored_bytes(endpoint: str, first: bytes, end: bytes, count: int) -> int:
     """Returns the size of `count` keys with their values. Raises `RuntimeError` if there are more or fewer."""
     size = found = 0
-    async with Etcd(Access([endpoint])) as etcd:
+    async with Etcd(EtcdAccess([endpoint])) as etcd:
         while page := (await etcd.range(first, end, limit=PAGE)).kvs:
             size += sum(len(each.key) + len(each.value) for each in page)
             found += len(page)

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from itertools import islice
 
 from controller.eventlog.encoding import encode_commit, encode_head
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd, put
-from controller.eventlog.etcd_layout import Layout
+from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import Head
 from controller.pki.signing import Ed25519Signer
@@ -81,7 +81,7 @@ class ZoneLogWriter:
 
 
 async def write_zone_log(
-    access: Access,
+    access: EtcdAccess,
     prefix: str,
     identity: Identity,
     signer: Ed25519Signer,
@@ -96,7 +96,7 @@ async def write_zone_log(
         for offset, data in commits:
             state.apply(offset, event_pb2.Commit.FromString(data))
     await log.close()
-    layout = Layout(prefix)
+    layout = KeyLayout(prefix)
     writer = ZoneLogWriter(state, head, identity, signer)
     async with Etcd(access) as etcd:
         puts: list[pb.RequestOp] = []

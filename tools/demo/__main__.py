@@ -14,7 +14,7 @@ from typing import IO
 
 import click
 
-from controller.eventlog.errors import LogRefused
+from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.program import find_etcd
 from souverix.client import ClientError
 from tools.demo.check import check_demo
@@ -59,7 +59,7 @@ def _choose_log(requested: str | None) -> str:
         return requested
     try:
         find_etcd(find_program("etcd"), advice="Put a supported etcd into .tools/bin")
-    except (FileNotFoundError, LogRefused) as error:
+    except (FileNotFoundError, LogRequestRejected) as error:
         if requested:
             raise click.ClickException(str(error)) from error
         click.echo(f"Falling back to SQLite: {error}")

@@ -1,6 +1,6 @@
-"""The older part of a controller's log, in compressed files. The store holds the newer part.
+"""The log archive: compressed segment files that contain the older commits of a controller's event log.
 
-`segment` defines the content of a file, `directory` manages the files, `archived_log` reads from archive and store as
-one log, `storage` describes their disk usage. `controller/replica/compaction.py` decides when commits move from the
-store into a file.
+Recent commits stay in the store (etcd or SQLite). `segment` defines the file format, `directory` manages the files, and
+`archived_log` presents the archive and the store as a single log. `controller/replica/compaction.py` decides when
+commits move from the store to the archive.
 """

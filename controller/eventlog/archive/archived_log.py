@@ -1,13 +1,18 @@
-"""A log whose older part is in an archive. Readers do not notice the boundary.
+"""Presents the archive (older commits) and the store (recent commits) as a single log.
 
-The store knows where its own part starts, and all replicas ask it. Commits before that start are read only from the
-archive, later ones only from the store. A segment is trusted if the log continues from it: the hash after its last
-commit must be in the store, or must be the hash before the first commit of a trusted segment. Files from before a log
-was set back do not fit, and are never read.
+Invariant: every commit is readable at all times. The store records its start offset, which all replicas share. Commits
+before that offset are read from the archive, and all others from the store.
 
-Commits move in two steps. First, a segment is written, made durable, read back and verified. Later, its commits are
-dropped from the store, in one transaction that also moves the start. Before that transaction, the file is read again,
-and the store must continue from its last hash. Every commit stays readable at all times.
+Commits are archived in two steps:
+
+1. A segment file is written, synced to disk, read back and verified.
+2. Later, the leader verifies the file again and trims its commits from the store, in a transaction that also advances
+   the start offset.
+
+A segment is trusted only if the hash chain links it to the store: its final hash must match the store's hash at that
+offset, or the initial hash of another trusted segment. For example, suppose that the archive contains [0, 100) and
+[100, 200), and that the store is restored to offset 150 and then receives new commits. The store's hash at offset 200
+no longer matches the second segment, so that file is ignored and the range is archived again.
 """
 
 from __future__ import annotations
@@ -27,64 +32,77 @@ from controller.eventlog.archive.segment import (
     SEGMENT_COMMITS,
     Segment,
     SegmentContent,
-    segment_of,
+    build_segment,
 )
-from controller.eventlog.errors import HashUnknown, LogCorrupt, LogRefused, LogUnavailable, Trimmed
+from controller.eventlog.errors import (
+    HashUnknown,
+    LogCorrupt,
+    LogRequestRejected,
+    LogUnavailable,
+    Trimmed,
+)
 from controller.eventlog.port import (
     CommitAt,
     Head,
     Leadership,
     LeadershipLease,
     Log,
-    Space,
     StoredLog,
+    StoreUsage,
 )
 
-#: Number of segments kept decompressed, some 5 MiB each: one for a sequential reader, and some for random reads.
+#: Number of decompressed segments to cache (about 5 MiB each): one for a sequential reader, the rest for random reads.
 MAX_CACHED_SEGMENTS = 4
 
-#: Target size of a page of the tail; a segment at most.
+#: Target size of the pages that `follow` yields. A page never spans segments.
 PAGE_BYTES = SEGMENT_BYTES
 
-#: Interval in seconds between two searches for missing files. After copying files, an operator need not restart
-#: anything.
+#: Minimum interval between directory scans for a missing segment. Files that an operator copies into the archive are
+#: picked up without a restart.
 REFRESH_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class LogStorage:
-    """Disk usage of the store and the archive of one replica's log."""
+    """The disk usage of a replica's log store and archive."""
 
-    #: The store holds the log from this offset on.
+    #: Offset of the first commit in the store.
     start: int
-    #: The archive holds the log up to this offset.
+    #: Offset after the last archived commit.
     archived_to: int
     segments: int
-    #: Size of the archive's files.
+    #: Total size of the segment files.
     archive_bytes: int
-    #: Size of the commits in them, uncompressed.
+    #: Uncompressed size of the archived commits.
     archived_commit_bytes: int
-    #: None if the store does not disclose its size to this user.
-    store: Space | None
-    #: Disk space that the log may use. None: no limit.
+    #: None if this etcd user is not permitted to read the store's size.
+    store: StoreUsage | None
+    #: Disk space limit for the log, or None if unlimited.
     limit_bytes: int | None = None
 
     @property
     def used_share(self) -> float:
-        """How much of the limit is used; 0 without a limit. A store of unknown size is not counted."""
+        """The fraction of the limit in use, or 0 if there is no limit. A store of unknown size counts as empty."""
         if self.limit_bytes is None:
             return 0.0
         store_bytes = self.store.file_bytes - self.store.free_bytes if self.store else 0
         return (self.archive_bytes + store_bytes) / self.limit_bytes
 
 
-async def gather(log: Log, first: int, end: float = math.inf) -> tuple[list[CommitAt], bool]:
-    """Read the commits of one segment from offset `first` up to `end`. Return them, and whether they fill it."""
+async def read_segment_commits(
+    log: Log, first: int, end: float = math.inf
+) -> tuple[list[CommitAt], bool]:
+    """Read up to one segment's worth of commits in [`first`, `end`).
+
+    Return the commits, and whether they fill a segment.
+    """
     commits: list[CommitAt] = []
     size = 0
     while size < SEGMENT_BYTES and len(commits) < SEGMENT_COMMITS:
         page = await log.read(first + len(commits), SEGMENT_BYTES - size)
-        page = [each for each in page[: SEGMENT_COMMITS - len(commits)] if each[0] < end]
+        page = [
+            commit_at for commit_at in page[: SEGMENT_COMMITS - len(commits)] if commit_at[0] < end
+        ]
         if not page:
             return commits, False
         commits += page
@@ -93,23 +111,23 @@ async def gather(log: Log, first: int, end: float = math.inf) -> tuple[list[Comm
 
 
 class ArchivedLog:
-    """One log that consists of a store and an archive."""
+    """A log that is backed by a store and an archive."""
 
     def __init__(
         self, log: StoredLog, directory: ArchiveDirectory, limit_bytes: int | None = None
     ) -> None:
         self.directory = directory
         self._limit_bytes = limit_bytes
-        #: What `storage` returned last; None before its first call.
+        #: The most recent result of `measure_storage`, or None before the first call.
         self.last_storage: LogStorage | None = None
         self._is_full = False
         #: Cached disk usage: segment count, uncompressed bytes, and file bytes at the last measurement.
         self._size_cache = (0, 0, 0)
         self._temporary_bytes = 0
-        #: Holds the newer part.
+        #: Contains the recent commits.
         self.store = log
         self._start = Head(0, b"", b"")
-        #: The trusted segments, in the order of the log, without gaps.
+        #: The trusted segments, contiguous and in log order.
         self._segments: list[Segment] = []
         self._contents: OrderedDict[int, SegmentContent] = OrderedDict()
         self._refreshed_s = 0.0
@@ -117,7 +135,11 @@ class ArchivedLog:
         self._fetching = asyncio.Lock()
 
     def complete_from(self, fetch_segment: Callable[[int], Awaitable[bytes | None]]) -> None:
-        """Names what returns the file of another archive that holds a commit, if there is one. It raises LogError."""
+        """Set the callback that downloads missing segments from other replicas.
+
+        `fetch_segment` takes a commit offset and returns the segment file that contains it, or None if no replica has
+        the file. It may raise LogError.
+        """
         self._fetch_segment = fetch_segment
 
     # Implements Log.
@@ -146,12 +168,13 @@ class ArchivedLog:
         """Implements Log.append. Raises LogUnavailable if the log has reached its limit."""
         if self._is_full:
             raise LogUnavailable(
-                "the log uses all the disk space that it may: raise history.max_gib, or keep less history"
+                "the event log has reached its disk space limit; increase history.max_gib or retain "
+                "less history"
             )
         return await self.store.append(leadership, expected, commit)
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
-        """Implements Log.read. A result never crosses the start."""
+        """Implements Log.read. Each result comes either from the archive or from the store, never from both."""
         if first_offset >= self._start.next_offset:
             try:
                 return await self.store.read(first_offset, max_bytes)
@@ -161,8 +184,8 @@ class ArchivedLog:
         return content.from_offset(first_offset, max_bytes)
 
     async def hash_before(self, offset: int) -> bytes:
-        """Implements Log.hash_before. Raises `HashUnknown` if the commits around the offset were removed."""
-        # The store comes first: after a restore, it may hold other commits at offsets that were archived before.
+        """Implements Log.hash_before. Raises `HashUnknown` if the offset is inside a pruned segment."""
+        # Check the store first: after a restore, it may contain different commits at previously archived offsets.
         try:
             return await self.store.hash_before(offset)
         except Trimmed:
@@ -170,7 +193,9 @@ class ArchivedLog:
         content = await self._content(offset)
         index = offset - content.segment.first
         if index >= len(content.hashes):
-            raise HashUnknown(f"old events were removed around commit {offset}")
+            raise HashUnknown(
+                f"the log hash at commit {offset} is unknown because expired events were pruned from its segment"
+            )
         return content.hashes[index]
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
@@ -210,14 +235,17 @@ class ArchivedLog:
         await self.store.close()
 
     async def storage(self) -> LogStorage:
-        """Return the disk usage. From now on, appends are refused if the limit is reached. Raises OSError, LogError."""
+        """Measure the disk usage, and reject subsequent appends if it has reached the limit.
+
+        Raises OSError, LogError.
+        """
         segments = list(self._segments)
         commit_bytes = sum(segment.commit_bytes for segment in segments)
         if self._size_cache[:2] != (len(segments), commit_bytes):
             try:
                 size_bytes = await asyncio.to_thread(self.directory.size_of, segments)
             except FileNotFoundError:
-                # Another replica with the same directory may have replaced a file.
+                # Another replica that shares the directory may have replaced a file.
                 await self._refresh()
                 if self._segments == segments:
                     raise
@@ -225,7 +253,7 @@ class ArchivedLog:
             self._size_cache = len(segments), commit_bytes, size_bytes
         try:
             space = await self.store.space()
-        except LogRefused:
+        except LogRequestRejected:
             space = None
         usage = LogStorage(
             start=self.start,
@@ -243,12 +271,12 @@ class ArchivedLog:
 
     @property
     def start(self) -> int:
-        """The offset from which on the store holds the log, as last read."""
+        """The last known offset of the first commit in the store."""
         return self._start.next_offset
 
     @property
     def archived_to(self) -> int:
-        """The offset up to which the archive holds the log."""
+        """The offset after the last archived commit."""
         return self._segments[-1].end if self._segments else self._start.next_offset
 
     @property
@@ -265,13 +293,16 @@ class ArchivedLog:
         return self._segments[self._index(self._start.next_offset) :]
 
     async def archive_next(self) -> Segment | None:
-        """Write the next segment, or return None for too few commits. Raises OSError, LogUnavailable, LogCorrupt."""
+        """Archive the next segment. Return None if there are too few commits to fill one.
+
+        Raises OSError, LogUnavailable, LogCorrupt.
+        """
         self._start = await self.store.start()
-        # The leader may have trimmed commits that this archive lacks, so they must come from another archive.
+        # The leader may have trimmed commits that are missing from this archive. Fetch them from another replica.
         if self.archived_to < self.start:
             await self.fetch_back_to(self.archived_to)
         first = self.archived_to
-        commits, is_full = await gather(self.store, first)
+        commits, is_full = await read_segment_commits(self.store, first)
         if not is_full:
             return None
         hash_before = await self.hash_before(first)
@@ -281,19 +312,20 @@ class ArchivedLog:
         return segment
 
     def _write(self, hash_before: bytes, commits: Sequence[CommitAt]) -> Segment:
-        segment = segment_of(self._start.nonce, hash_before, commits)
+        segment = build_segment(self._start.nonce, hash_before, commits)
         self.directory.write(segment, commits)
         return segment
 
     async def trim(self, leadership: Leadership, segment: Segment) -> None:
-        """Drop the commits of a segment from the store, after the segment is verified again.
+        """Verify a segment again, then delete its commits from the store.
 
-        It must be the first segment of `in_both`. Raises what StoredLog.trim raises, OSError, LogCorrupt.
+        `segment` must be the oldest untrimmed segment. Raises OSError, LogCorrupt, and the errors of StoredLog.trim.
         """
         await asyncio.to_thread(self.directory.read, segment)
         if await self.store.hash_before(segment.end) != segment.hash_after:
             raise LogCorrupt(
-                f"the log does not continue from {self.directory.file_of(segment)}: it belongs to another history"
+                f"segment {self.directory.file_of(segment)} does not match the log's hash chain: it "
+                "belongs to a different history"
             )
         start = Head(segment.end, segment.hash_after, segment.nonce)
         await self.store.trim(leadership, self._start, start)
@@ -304,9 +336,9 @@ class ArchivedLog:
         await self.store.note_archived(replica, self.archived_to)
 
     async def drop_replaced(self, only: Container[Segment] | None = None) -> int:
-        """Look for shortened segments, use them, and delete those that they replace. Return how many were deleted.
+        """Switch to any new pruned segments and delete the files they replace. Return the number of deleted files.
 
-        With `only`, no others are deleted. Raises OSError, LogError.
+        If `only` is given, deletion is restricted to those segments. Raises OSError, LogError.
         """
         await self._refresh()
         on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
@@ -319,33 +351,37 @@ class ArchivedLog:
         return len(replaced)
 
     async def delete_temporary_files(self) -> None:
-        """Delete abandoned temporary files. The rest count as used space until the next call. Raises OSError."""
+        """Delete abandoned temporary files, and count the remaining ones as used space. Raises OSError."""
         self._temporary_bytes = await asyncio.to_thread(self.directory.delete_temporary_files)
 
     def _is_replaced(self, segment: Segment) -> bool:
-        used = self._segment_at(segment.first)
-        return used is not None and used.level > segment.level and segment.end <= used.end
+        active_segment = self._segment_at(segment.first)
+        return (
+            active_segment is not None
+            and active_segment.level > segment.level
+            and segment.end <= active_segment.end
+        )
 
     # Reading segments.
 
     async def file_at(self, offset: int) -> tuple[Segment, bytes] | None:
-        """Return the file that holds an offset, verified; None if there is none. Raises OSError, LogError."""
+        """Return the segment that contains `offset` and its verified file, or None. Raises OSError, LogError."""
         segment = self._segment_at(offset)
         if segment is None:
             return None
         try:
             return segment, await asyncio.to_thread(self.directory.read_file, segment)
         except (OSError, LogCorrupt):
-            # A shortened segment may have taken its place just now.
+            # A pruned segment may have just replaced the file.
             await self._refresh()
             if self._segment_at(offset) == segment:
                 raise
             return await self.file_at(offset)
 
     async def fetch_back_to(self, offset: int) -> None:
-        """Fetch the missing files from an offset on, as far as other archives have them. Raises LogError.
+        """Fetch missing segments from other replicas, back to `offset` if they are available. Raises LogError.
 
-        The newest comes first, because a file is trusted only if the log continues from it.
+        Segments are fetched newest first, because each is verified against the hash chain of its successor.
         """
         async with self._fetching:
             while self._fetch_segment is not None and (first := self._first_held) > offset:
@@ -361,7 +397,7 @@ class ArchivedLog:
 
     @property
     def _first_held(self) -> int:
-        """The offset from which on archive and store hold the log without a gap."""
+        """The first offset of the contiguous range of commits that is available locally."""
         return (
             self._segments[0].first
             if self.archived_to >= self.start and self._segments
@@ -369,14 +405,14 @@ class ArchivedLog:
         )
 
     async def _content(self, offset: int) -> SegmentContent:
-        """Return the segment that holds an offset before the start. Raises LogCorrupt, LogUnavailable."""
+        """Return the content of the archived segment that contains `offset`. Raises LogCorrupt, LogUnavailable."""
         try:
             return await self._read_content(offset)
         except (LogUnavailable, LogCorrupt):
-            # Another replica with the same directory may have replaced the file just now.
-            known = self._segment_at(offset)
+            # Another replica that shares the directory may have just replaced the file.
+            previous_segment = self._segment_at(offset)
             await self._refresh()
-            if self._segment_at(offset) == known:
+            if self._segment_at(offset) == previous_segment:
                 raise
             return await self._read_content(offset)
 
@@ -390,9 +426,9 @@ class ArchivedLog:
             segment = self._segment_at(offset)
         if segment is None:
             raise LogCorrupt(
-                f"commits before {self._start.next_offset} were moved to the archive, and {self.directory.path} does "
-                f"not hold commit {offset}; copy the missing *.segment files there from the archive of another "
-                "replica, or from a backup"
+                f"commit {offset} is missing from the archive in {self.directory.path} (the store "
+                f"starts at commit {self._start.next_offset}); copy the missing *.segment files from "
+                "another replica's archive or from a backup"
             )
         content = self._contents.get(segment.first)
         if content is None or content.segment != segment:
@@ -417,7 +453,7 @@ class ArchivedLog:
         return bisect_right(self._segments, offset, key=lambda segment: segment.end)
 
     async def _refresh(self) -> None:
-        """Find the segments that belong to the log: from the newest that the store continues, back to the oldest."""
+        """Rescan the directory for trusted segments, following the hash chain backwards from the store."""
         self._refreshed_s = time.monotonic()
         try:
             on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
@@ -427,7 +463,7 @@ class ArchivedLog:
         try:
             newest = await self._newest(on_disk)
         except Trimmed:
-            # Only the leader trims, and rarely: one retry is enough.
+            # Trims are rare, so one retry is enough.
             self._start = await self.store.start()
             newest = await self._newest(on_disk)
         on_disk.sort(key=lambda segment: segment.level)

@@ -1,6 +1,6 @@
-"""Copies complete segments to a directory or an object store, before anything is removed from them.
+"""Copies complete segments to a directory or an object store before they are pruned.
 
-A copy has the name of the file in the archive. Put back there, it is used again.
+A copy has the same file name as the original, so it can be restored by copying it back into the archive.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from controller.eventlog.archive.segment import Segment
 from controller.eventlog.errors import LogUnavailable
 
 
-class Copies:
-    """The copies at one location: a path, or a URL such as s3://bucket/prefix.
+class SegmentCopies:
+    """A destination for segment copies: a directory path, or a URL such as s3://bucket/prefix.
 
-    Raises ValueError for an unsupported URL, and OSError if a directory cannot be reached.
+    Raises ValueError if the URL is unsupported, and OSError if the directory is inaccessible.
     """
 
     def __init__(self, location: str) -> None:
         self.location = location
-        # The library's errors would not tell a directory that is not mounted from a wrong address.
+        # Check directories first, because obstore's errors do not distinguish a missing mount from an invalid URL.
         if "://" not in location:
             Path(location).mkdir(parents=True, exist_ok=True)
             location = Path(location).absolute().as_uri()
@@ -40,26 +40,26 @@ class Copies:
         self._known: set[str] = set()
 
     async def add(self, directory: ArchiveDirectory, segment: Segment) -> bool:
-        """Verifies and copies a segment. Returns False if its copy exists already. Raises OSError, LogError."""
+        """Verifies and copies a segment. Returns False if the copy already exists. Raises OSError, LogError."""
         file = directory.file_of(segment)
         try:
             if not self._known:
                 stream = obstore.list(self._store)
-                self._known = {each["path"] async for batch in stream for each in batch}
+                self._known = {entry["path"] async for batch in stream for entry in batch}
             if file.name in self._known:
                 return False
             data = await asyncio.to_thread(directory.read_file, segment)
             await obstore.put_async(self._store, file.name, data, mode="create")
         except AlreadyExistsError:
-            pass  # Another replica has made it.
+            pass  # Another replica has already copied the file.
         except BaseError as error:
             raise LogUnavailable(
-                f"{file.name} was not copied to {self.location}: {_first_line(error)}"
+                f"failed to copy {file.name} to {self.location}: {_first_line(error)}"
             ) from error
         self._known.add(file.name)
         return True
 
 
 def _first_line(error: BaseError) -> str:
-    """Returns the message without the details for developers."""
+    """Returns the error message without obstore's debug details."""
     return str(error).partition("\n")[0]

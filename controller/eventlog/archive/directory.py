@@ -1,10 +1,10 @@
-"""The archive's directory. A file in it is either complete and durable, or it does not exist. A segment is deleted only
-when a shortened one has taken its place.
+"""Manages the segment files in the archive directory. All methods block.
 
-A file name contains the offsets of its commits, and the log's hash after the last one. That hash depends on all earlier
-commits, so no other log, and no other version of this log, has a file of the same name. Files may therefore be copied
-between replicas, and replicas may share a directory. There is no separate index that could contradict the files. All
-calls block.
+Files are written atomically and durably. A segment is deleted only after a pruned segment has replaced it.
+
+A file name contains the segment's offset range and the log hash after its last commit. That hash depends on all earlier
+commits, so the name is unique across logs and across diverged versions of the same log. Replicas can therefore exchange
+files or share a directory. There is no separate index that could become inconsistent with the files.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from controller.eventlog.archive.segment import (
-    LONGEST_HEADER_BYTES,
+    MAX_HEADER_BYTES,
     Segment,
     SegmentContent,
     decode_header,
@@ -31,7 +31,7 @@ from souverix.trust.durable_files import sync_directory, temporary_files_in, wri
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"
 
-#: Age in seconds at which a temporary file counts as abandoned. A younger one may belong to another replica.
+#: Age at which a temporary file is considered abandoned. Another replica may still be writing a newer file.
 ABANDONED_AFTER_S = 3600.0
 
 
@@ -43,7 +43,7 @@ def file_name(segment: Segment) -> str:
 
 
 class ArchiveDirectory:
-    """The files below one path."""
+    """A directory of segment files."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,12 +53,12 @@ class ArchiveDirectory:
         return self.path / file_name(segment)
 
     def at(self, name: str) -> Segment:
-        """Return the segment in the file of this name. Raises OSError, LogCorrupt."""
+        """Read the header of the segment file `name`. Raises OSError, LogCorrupt."""
         with (self.path / name).open("rb") as file:
-            return decode_header(file.read(LONGEST_HEADER_BYTES))
+            return decode_header(file.read(MAX_HEADER_BYTES))
 
     def segments(self, nonce: bytes) -> list[Segment]:
-        """Return all segments of a log in this directory, unordered. Ignores other files. Raises OSError."""
+        """List the segments of the log identified by `nonce`, in no particular order. Raises OSError."""
         segments: list[Segment] = []
         if not self.path.exists():
             return segments
@@ -66,7 +66,7 @@ class ArchiveDirectory:
             if path.suffix != SUFFIX:
                 continue
             with path.open("rb") as file:
-                header = file.read(LONGEST_HEADER_BYTES)
+                header = file.read(MAX_HEADER_BYTES)
             try:
                 segment = decode_header(header)
             except LogCorrupt:
@@ -80,19 +80,19 @@ class ArchiveDirectory:
         return sum(self.file_of(segment).stat().st_size for segment in segments)
 
     def write(self, segment: Segment, commits: Sequence[CommitAt]) -> None:
-        """Write a segment durably and verify it. After OSError or LogCorrupt, it may not be stored."""
+        """Write a segment durably and verify it. Raises OSError or LogCorrupt if it may not have been stored."""
         self._create_directory()
         path = self.file_of(segment)
         write_durably(path, encode_segment(segment, commits))
         if self.read(segment).commits != [commit for _, commit in commits]:
-            raise LogCorrupt(f"{path} does not hold what was written to it")
+            raise LogCorrupt(f"segment {path} failed verification after it was written")
 
     def read(self, segment: Segment) -> SegmentContent:
         """Return the verified commits of a segment. Raises OSError, LogCorrupt."""
         return self._verified(segment)[1]
 
     def read_file(self, segment: Segment) -> bytes:
-        """Return the verified file of a segment. Raises OSError, LogCorrupt."""
+        """Return the raw bytes of a segment file after verifying them. Raises OSError, LogCorrupt."""
         return self._verified(segment)[0]
 
     def _verified(self, segment: Segment) -> tuple[bytes, SegmentContent]:
@@ -105,20 +105,20 @@ class ArchiveDirectory:
                 f"{path}: {error}; copy it from another replica's archive or from a backup"
             ) from error
         if content.segment != segment:
-            raise LogCorrupt(f"{path} holds another part of the log than its name says")
+            raise LogCorrupt(f"the content of segment {path} does not match its file name")
         return data, content
 
     def add(self, data: bytes) -> None:
-        """Store a file of another archive durably, once it is verified. Raises OSError, LogCorrupt."""
+        """Verify a segment file from another archive and store it durably. Raises OSError, LogCorrupt."""
         segment = decode_segment(data).segment
         self._create_directory()
         write_durably(self.file_of(segment), data)
 
     def lock(self) -> BinaryIO | None:
-        """Become the only replica that shortens segments here, until the returned file is closed.
+        """Acquire the directory's pruning lock, which is held until the returned file is closed.
 
-        Segments that two replicas have joined could overlap, and would not make one log. Returns None while another
-        replica has the lock. Raises OSError.
+        Without the lock, two replicas could merge segments into overlapping ranges that do not form a chain. Return
+        None if another replica holds the lock. Raises OSError.
         """
         self._create_directory()
         with ExitStack() as stack:
@@ -131,15 +131,15 @@ class ArchiveDirectory:
         return file
 
     def delete(self, segments: Iterable[Segment]) -> None:
-        """Delete the files of segments that others have replaced. Raises OSError."""
+        """Delete the files of segments that have been replaced. Raises OSError."""
         for segment in segments:
             self.file_of(segment).unlink(missing_ok=True)
 
     def delete_temporary_files(self) -> int:
-        """Delete temporary files left by killed processes. Return the bytes of those that remain. Raises OSError."""
+        """Delete temporary files left by killed processes. Return the total size of the others. Raises OSError."""
         remaining_bytes = 0
         for path in temporary_files_in(self.path):
-            with suppress(FileNotFoundError):  # Its writer has finished.
+            with suppress(FileNotFoundError):  # The writer has already renamed the file.
                 status = path.stat()
                 if time.time() - status.st_mtime > ABANDONED_AFTER_S:
                     path.unlink()

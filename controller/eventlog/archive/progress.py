@@ -1,4 +1,4 @@
-"""What is left to remove from an archive, in a file beside its segments. Without the file, work is only repeated."""
+"""Tracks pruning progress in a file in the archive directory. Losing the file only causes work to be repeated."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from souverix.trust.durable_files import write_durably
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
-    """How far the segments of one log were shortened."""
+class PruningProgress:
+    """The progress of pruning one log's segments."""
 
-    #: Up to this offset, segments were shortened when all their events were old.
+    #: Segments before this offset were pruned after all their events had expired.
     finished_to: int = 0
-    #: The domains whose old events have stayed in shortened segments, because of a hold.
+    #: Domains whose expired events were left in pruned segments because of a retention hold.
     held: list[str] = field(default_factory=list)
 
     @classmethod
-    def read(cls, directory: Path, nonce: bytes) -> Progress:
-        """Return the progress of a log. Raises OSError."""
+    def read(cls, directory: Path, nonce: bytes) -> PruningProgress:
+        """Read the progress of the log identified by `nonce`, defaulting to no progress. Raises OSError."""
         try:
-            return cls(**json.loads(_file(directory, nonce).read_bytes()))
+            return cls(**json.loads(_progress_path(directory, nonce).read_bytes()))
         except (FileNotFoundError, ValueError, TypeError):
             return cls()
 
     def write(self, directory: Path, nonce: bytes) -> None:
-        """Store the progress of a log durably. Raises OSError."""
-        write_durably(_file(directory, nonce), json.dumps(asdict(self)).encode())
+        """Durably store the progress of the log identified by `nonce`. Raises OSError."""
+        write_durably(_progress_path(directory, nonce), json.dumps(asdict(self)).encode())
 
 
-def _file(directory: Path, nonce: bytes) -> Path:
+def _progress_path(directory: Path, nonce: bytes) -> Path:
     return directory / f"{nonce.hex()}.progress"

@@ -1,11 +1,12 @@
-"""The format of an archive file: consecutive commits, and their place in the log's hash chain.
+"""The file format of an archive segment: a range of commits and its position in the log's hash chain.
 
-The header names the log, the offsets, and the chain's hashes before the first and after the last commit. One zstd frame
-follows, with the sizes of the commits and then the commits. The hashes in between are not stored. A reader computes
-them from the first hash, and must arrive at the last one. So every read proves that the commits belong to the log.
+The header contains the log's nonce, the offset range, and the chain hashes before the first and after the last commit.
+It is followed by one zstd frame with the commit sizes and then the commits. Intermediate hashes are not stored. A
+reader recomputes them from the initial hash and must arrive at the final hash, so every read verifies that the commits
+belong to the log.
 
-A *shortened* segment lacks old events (`federation/storage/retention.py`). Its place in the chain is the same, but the
-hashes in between cannot be computed any more. Its header has the SHA-256 of the content instead.
+A *pruned* segment has had its expired events removed (`federation/storage/retention.py`). It keeps its position in the
+chain, but its intermediate hashes can no longer be computed, so its header also contains the SHA-256 of its content.
 """
 
 from __future__ import annotations
@@ -20,41 +21,41 @@ import zstandard
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import HASH_BYTES, MAX_COMMIT_BYTES, NONCE_BYTES, CommitAt, hash_after
 
-#: Commits are gathered until they reach this size. To read a single commit, a whole segment must be decompressed and
-#: verified, which takes some 15 ms.
+#: Target uncompressed size of a segment. Reading a single commit requires decompressing and verifying its whole
+#: segment, which takes about 15 ms.
 SEGMENT_BYTES = 4 * 1024 * 1024
 
-#: Maximum number of commits in a segment: a store can delete this many in one transaction without delaying appends for
-#: long.
+#: Maximum number of commits per segment. A store can delete this many in one transaction without noticeably delaying
+#: appends.
 SEGMENT_COMMITS = 4096
 
-#: Compression level of zstd. A level that takes twice the time saves only a tenth.
-LEVEL = 3
+#: The zstd compression level. A level that takes twice as long saves only 10% more space.
+COMPRESSION_LEVEL = 3
 
 _FORMAT = b"SVXSEG1\n"
 _HEADER = struct.Struct(f">8s{NONCE_BYTES}sQII{HASH_BYTES}s{HASH_BYTES}s")
-#: Continues the header of a shortened segment: how often it was shortened, and the hash of the content.
-_SHORTENED_FORMAT = b"SVXSEG2\n"
-_SHORTENED = struct.Struct(f">I{HASH_BYTES}s")
+#: The header of a pruned segment has two extra fields: the pruning level and the content hash.
+_PRUNED_FORMAT = b"SVXSEG2\n"
+_PRUNED_HEADER = struct.Struct(f">I{HASH_BYTES}s")
 
 HEADER_BYTES = _HEADER.size
-#: Bytes from which `decode_header` can read every header.
-LONGEST_HEADER_BYTES = HEADER_BYTES + _SHORTENED.size
+#: Number of bytes that `decode_header` needs for either header format.
+MAX_HEADER_BYTES = HEADER_BYTES + _PRUNED_HEADER.size
 
 #: Encoding of a commit's size.
 _SIZE = struct.Struct(">I")
 
-#: Maximum size of the uncompressed content. No larger segment was ever written: a commit takes at least as many bytes
-#: as the encoding of its size.
+#: Upper bound on the uncompressed content. The factor of two covers the size table, because a commit is never smaller
+#: than its size field.
 _MAX_CONTENT_BYTES = 2 * (SEGMENT_BYTES + MAX_COMMIT_BYTES)
 
-#: Maximum size of a file: its content, if nothing of it can be compressed, and what zstd adds.
+#: Upper bound on the file size: incompressible content plus the zstd overhead.
 MAX_FILE_BYTES = HEADER_BYTES + _MAX_CONTENT_BYTES + _MAX_CONTENT_BYTES // 256 + 64
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """Describes consecutive commits of a log: their offsets, and the chain's hashes before and after them."""
+    """The metadata of a segment: its offset range, and the chain hashes before and after that range."""
 
     nonce: bytes
     first: int
@@ -64,7 +65,7 @@ class Segment:
     hash_after: bytes
     #: Size of the commits, uncompressed.
     commit_bytes: int
-    #: How often old events were removed from it. 0: it is complete.
+    #: Number of times the segment has been pruned; 0 for a complete segment.
     level: int = 0
 
 
@@ -72,7 +73,7 @@ class Segment:
 class SegmentContent:
     """The verified commits of a segment.
 
-    `hashes` holds the chain's hash before each commit. In a shortened segment, only the first one is known.
+    `hashes` contains the chain hash before each commit. For a pruned segment, it contains only the first hash.
     """
 
     segment: Segment
@@ -80,7 +81,7 @@ class SegmentContent:
     hashes: Sequence[bytes]
 
     def from_offset(self, offset: int, max_bytes: int) -> list[CommitAt]:
-        """Return commits from an offset in this segment on, of at most `max_bytes` together, but at least one."""
+        """Return up to `max_bytes` of commits starting at `offset`, but always at least one commit."""
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes
         for index in range(offset - self.segment.first, len(self.commits)):
@@ -91,19 +92,19 @@ class SegmentContent:
         return commits
 
 
-def shortened_segment(parts: Sequence[Segment], commits: Sequence[CommitAt]) -> Segment:
-    """Return the segment that replaces the consecutive `parts`. `commits` are those that remain."""
+def build_pruned_segment(parts: Sequence[Segment], commits: Sequence[CommitAt]) -> Segment:
+    """Build the metadata of the segment that replaces the consecutive `parts` and contains the pruned `commits`."""
     first, last = parts[0], parts[-1]
     size = sum(len(commit) for _, commit in commits)
-    # Only a segment of a higher level replaces another one.
+    # A segment replaces only segments with a lower level.
     level = 1 + max(part.level for part in parts)
     return Segment(
         first.nonce, first.first, last.end, first.hash_before, last.hash_after, size, level
     )
 
 
-def segment_of(nonce: bytes, hash_before: bytes, commits: Sequence[CommitAt]) -> Segment:
-    """Return the segment for consecutive commits; there must be at least one."""
+def build_segment(nonce: bytes, hash_before: bytes, commits: Sequence[CommitAt]) -> Segment:
+    """Build the segment metadata for a non-empty sequence of consecutive commits."""
     chain_hash = hash_before
     for _, commit in commits:
         chain_hash = hash_after(chain_hash, commit)
@@ -112,11 +113,11 @@ def segment_of(nonce: bytes, hash_before: bytes, commits: Sequence[CommitAt]) ->
 
 
 def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
-    """Return the content of an archive file."""
+    """Serialize and compress a segment file."""
     sizes = b"".join(_SIZE.pack(len(commit)) for _, commit in commits)
     content = sizes + b"".join(commit for _, commit in commits)
     header = _HEADER.pack(
-        _SHORTENED_FORMAT if segment.level else _FORMAT,
+        _PRUNED_FORMAT if segment.level else _FORMAT,
         segment.nonce,
         segment.first,
         len(commits),
@@ -125,37 +126,39 @@ def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
         segment.hash_after,
     )
     if segment.level:
-        header += _SHORTENED.pack(segment.level, hashlib.sha256(content).digest())
-    compressed = zstandard.ZstdCompressor(level=LEVEL, write_checksum=True).compress(content)
+        header += _PRUNED_HEADER.pack(segment.level, hashlib.sha256(content).digest())
+    compressed = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL, write_checksum=True).compress(
+        content
+    )
     return header + compressed
 
 
 def decode_header(data: bytes) -> Segment:
-    """Return what a file's header says about its commits. Raises LogCorrupt."""
-    is_shortened = data.startswith(_SHORTENED_FORMAT)
-    if len(data) < (LONGEST_HEADER_BYTES if is_shortened else HEADER_BYTES) or not (
-        is_shortened or data.startswith(_FORMAT)
+    """Parse the header of a segment file. Raises LogCorrupt."""
+    is_pruned = data.startswith(_PRUNED_FORMAT)
+    if len(data) < (MAX_HEADER_BYTES if is_pruned else HEADER_BYTES) or not (
+        is_pruned or data.startswith(_FORMAT)
     ):
-        raise LogCorrupt("it is not a log segment that this release can read")
+        raise LogCorrupt("not a log segment, or unsupported segment format")
     _, nonce, first, count, size, before, after = _HEADER.unpack_from(data)
-    level = _SHORTENED.unpack_from(data, HEADER_BYTES)[0] if is_shortened else 0
+    level = _PRUNED_HEADER.unpack_from(data, HEADER_BYTES)[0] if is_pruned else 0
     return Segment(nonce, first, first + count, before, after, size, level)
 
 
 def decode_segment(data: bytes) -> SegmentContent:
-    """Return the verified commits of a file. Raises LogCorrupt."""
+    """Decompress a segment file and verify its commits. Raises LogCorrupt."""
     segment = decode_header(data)
-    compressed = data[LONGEST_HEADER_BYTES if segment.level else HEADER_BYTES :]
+    compressed = data[MAX_HEADER_BYTES if segment.level else HEADER_BYTES :]
     try:
         if not 0 <= zstandard.frame_content_size(compressed) <= _MAX_CONTENT_BYTES:
-            raise LogCorrupt("it is larger than any segment")
+            raise LogCorrupt("segment exceeds the maximum size")
         content = zstandard.ZstdDecompressor().decompress(compressed)
     except zstandard.ZstdError as error:
-        raise LogCorrupt(f"it cannot be decompressed: {error}") from error
+        raise LogCorrupt(f"failed to decompress segment: {error}") from error
     count = segment.end - segment.first
     position = count * _SIZE.size
     if len(content) != position + segment.commit_bytes:
-        raise LogCorrupt("it is cut short")
+        raise LogCorrupt("segment is truncated")
     commits: list[bytes] = []
     hashes: list[bytes] = []
     chain_hash = segment.hash_before
@@ -166,10 +169,10 @@ def decode_segment(data: bytes) -> SegmentContent:
         hashes.append(chain_hash)
         chain_hash = hash_after(chain_hash, commit)
     if segment.level:
-        digest = _SHORTENED.unpack_from(data, HEADER_BYTES)[1]
+        digest = _PRUNED_HEADER.unpack_from(data, HEADER_BYTES)[1]
         if hashlib.sha256(content).digest() != digest or position != len(content):
-            raise LogCorrupt("its content is not what was written")
+            raise LogCorrupt("segment content does not match its checksum")
         return SegmentContent(segment, commits, hashes[:1])
     if chain_hash != segment.hash_after or position != len(content):
-        raise LogCorrupt("its commits do not match the expected hash")
+        raise LogCorrupt("segment commits do not match the expected hash")
     return SegmentContent(segment, commits, hashes)

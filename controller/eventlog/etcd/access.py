@@ -1,4 +1,4 @@
-"""How to reach an etcd cluster: endpoints, TLS files and credentials."""
+"""Connection settings for an etcd cluster: endpoints, TLS files and credentials."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from pathlib import Path
 
 import grpc
 
-from controller.eventlog.etcd.errors import EtcdRefused
+from controller.eventlog.etcd.errors import EtcdRequestRejected
 from souverix.settings.addresses import host_of, is_loopback
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files. Give both `certificate` and `key`, or neither."""
+    """Paths of the PEM files for TLS. `certificate` and `key` must be set together."""
 
     authority: Path
     certificate: Path | None = None
     key: Path | None = None
 
     def read(self) -> grpc.ChannelCredentials:
-        """Read the files again, so that the next connection uses a renewed certificate.
+        """Load the credentials from disk. They are not cached, so new connections pick up renewed certificates.
 
-        Raises EtcdRefused, which names the file that cannot be read.
+        Raises EtcdRequestRejected if a file cannot be read.
         """
         try:
             return grpc.ssl_channel_credentials(
@@ -32,13 +32,13 @@ class TlsFiles:
                 certificate_chain=self.certificate.read_bytes() if self.certificate else None,
             )
         except OSError as error:
-            raise EtcdRefused(
+            raise EtcdRequestRejected(
                 f"cannot read {error.filename}: {error.strerror}; check the etcd TLS settings"
             ) from error
 
 
 @dataclass(frozen=True, slots=True)
-class Password:
+class EtcdPassword:
     """Name and password of an etcd user."""
 
     user: str
@@ -46,38 +46,41 @@ class Password:
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
-    """The endpoints of the members, and the credentials for them.
+class EtcdAccess:
+    """The endpoints of an etcd cluster and the credentials to use for them.
 
-    `endpoints` are `host:port` or URLs with http or https. Without TLS, only loopback is allowed: commits and passwords
-    would cross the network unencrypted.
+    `endpoints` are `host:port` pairs or HTTP(S) URLs. Without TLS, only loopback addresses are allowed, so that commits
+    and passwords never cross the network in plaintext.
     """
 
     endpoints: Sequence[str]
     tls: TlsFiles | None = None
-    password: Password | None = None
+    password: EtcdPassword | None = None
     accept_lossy_versions: bool = False
 
     def addresses(self) -> tuple[str, ...]:
-        """Return the endpoints as gRPC targets. Raises EtcdRefused, which names the mistake."""
+        """Return the endpoints as gRPC targets. Raises EtcdRequestRejected if they are missing or invalid."""
         if not self.endpoints:
-            raise EtcdRefused("no etcd endpoint given; name at least one as host:port")
+            raise EtcdRequestRejected(
+                "no etcd endpoint is configured; specify at least one as host:port"
+            )
         return tuple(self._address(endpoint) for endpoint in self.endpoints)
 
     def _address(self, endpoint: str) -> str:
         scheme, separator, rest = endpoint.rpartition("://")
         if separator and scheme != ("https" if self.tls else "http"):
-            raise EtcdRefused(
-                f"etcd endpoint {endpoint}: TLS is {'on' if self.tls else 'off'}; "
-                "use https with TLS files, http without"
+            raise EtcdRequestRejected(
+                f"etcd endpoint {endpoint} has the wrong scheme because TLS is "
+                f"{'on' if self.tls else 'off'}; use https if TLS files are configured, and http "
+                "otherwise"
             )
         address = rest.rstrip("/")
         host = host_of(address)
         if not host:
-            raise EtcdRefused(f"etcd endpoint {endpoint}: expected host:port")
+            raise EtcdRequestRejected(f"etcd endpoint {endpoint}: expected host:port")
         if self.tls is None and not is_loopback(host):
-            raise EtcdRefused(
-                f"etcd endpoint {endpoint} is not on this machine; "
-                "give TLS files, because traffic must not cross a network unencrypted"
+            raise EtcdRequestRejected(
+                f"etcd endpoint {endpoint} is not a loopback address and requires TLS; configure the "
+                "etcd TLS files"
             )
         return address

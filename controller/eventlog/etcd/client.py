@@ -1,7 +1,7 @@
-"""The etcd client: reads, writes, transactions, watches and leases on one cluster.
+"""An etcd client that supports reads, writes, transactions, watches and leases.
 
-The client never repeats a write whose answer is missing. It raises OutcomeUnknown, and the caller must find out: only
-the caller knows what the write means.
+The client never retries a write that got no response. It raises OutcomeUnknown instead, because only the caller knows
+how to determine whether the write was applied.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Sequence
 from typing import Self
 
-from controller.eventlog.etcd.connection import TRY_TIMEOUT_S, Connection
-from controller.eventlog.etcd.errors import EtcdRefused
+from controller.eventlog.etcd.connection import ATTEMPT_TIMEOUT_S, EtcdConnection
+from controller.eventlog.etcd.errors import EtcdRequestRejected
 from controller.eventlog.etcd.lease import Lease, now_s
 from controller.eventlog.etcd.watch import watch
 from souverix.etcdrpc import etcdrpc_pb2 as pb
@@ -25,32 +25,32 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
-    """Condition: the key was created at this revision (0: it does not exist)."""
+    """Build a comparison that succeeds if `key` was created at `revision`. Revision 0 matches a missing key."""
     return pb.Compare(key=key, target=pb.Compare.CREATE, create_revision=revision)
 
 
 def value_is(key: bytes, value: bytes) -> pb.Compare:
-    """Condition: the key exists with exactly this value."""
+    """Build a comparison that succeeds if `key` exists and has exactly `value`."""
     return pb.Compare(key=key, target=pb.Compare.VALUE, value=value)
 
 
 def put(key: bytes, value: bytes, lease_id: int = 0) -> pb.RequestOp:
-    """Operation: write the key, bound to a lease if one is given."""
+    """Build a put operation. The key is attached to a lease if `lease_id` is given."""
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease_id))
 
 
 def get(key: bytes) -> pb.RequestOp:
-    """Operation: read the key."""
+    """Build an operation that reads one key."""
     return pb.RequestOp(request_range=pb.RangeRequest(key=key))
 
 
 def delete_range(key: bytes, range_end: bytes) -> pb.RequestOp:
-    """Operation: delete all keys from `key` up to, but not including, `range_end`."""
+    """Build an operation that deletes all keys in [`key`, `range_end`)."""
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=range_end))
 
 
-class Etcd(Connection):
-    """Client of one etcd cluster. Open it before use; close it after."""
+class Etcd(EtcdConnection):
+    """A client for one etcd cluster. Use it as an async context manager, or call `open` and `close`."""
 
     async def __aenter__(self) -> Self:
         try:
@@ -66,7 +66,10 @@ class Etcd(Connection):
     async def range(
         self, key: bytes, range_end: bytes = b"", *, limit: int = 0
     ) -> pb.RangeResponse:
-        """Read a key, or keys up to `range_end`, linearisably. Raises EtcdUnavailable, ReplyTooLarge, EtcdRefused."""
+        """Perform a linearizable read of a key or key range.
+
+        Raises EtcdUnavailable, ReplyTooLarge, EtcdRequestRejected.
+        """
         request = pb.RangeRequest(key=key, range_end=range_end, limit=limit)
         return await self.call(lambda member: member.kv.Range, request, write=False)
 
@@ -81,17 +84,17 @@ class Etcd(Connection):
         success: Sequence[pb.RequestOp],
         failure: Sequence[pb.RequestOp] = (),
     ) -> pb.TxnResponse:
-        """Run `success` if all of `compare` hold, else `failure`, in one step.
+        """Atomically run `success` if all comparisons are true, and `failure` otherwise.
 
-        Raises OutcomeUnknown, EtcdUnavailable, EtcdRefused.
+        Raises OutcomeUnknown, EtcdUnavailable, EtcdRequestRejected.
         """
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
         return await self.call(lambda member: member.kv.Txn, request, write=True)
 
-    async def compact(self, revision: int, timeout_s: float = TRY_TIMEOUT_S) -> None:
-        """Delete all values that were replaced before the revision. Returns when their space can be reused.
+    async def compact(self, revision: int, timeout_s: float = ATTEMPT_TIMEOUT_S) -> None:
+        """Compact the key history up to `revision`, and wait until the space can be reused.
 
-        Raises what a write raises, and Compacted.
+        Raises Compacted and the same errors as `put`.
         """
         request = pb.CompactionRequest(revision=revision, physical=True)
         await self.call(
@@ -99,9 +102,9 @@ class Etcd(Connection):
         )
 
     async def defragment(self, timeout_s: float) -> None:
-        """Make the connected member rewrite its file without the free space.
+        """Defragment the connected member, which serves no requests until it has finished.
 
-        The member answers no calls until that is done. Raises what a write raises.
+        Raises the same errors as `put`.
         """
         await self.call(
             lambda member: member.maintenance.Defragment,
@@ -111,9 +114,9 @@ class Etcd(Connection):
         )
 
     async def status(self) -> pb.StatusResponse:
-        """Return version, size, etcd leader and alarms of the member that answers.
+        """Return the connected member's version, database size, leader and alarms.
 
-        Raises EtcdUnavailable, and AccessRefused if this version of etcd requires the root role.
+        Raises EtcdUnavailable, and AccessDenied if this etcd version requires the root role.
         """
         return await self.call(
             lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
@@ -122,22 +125,22 @@ class Etcd(Connection):
     def watch(
         self, key: bytes, range_end: bytes = b"", *, start_revision: int
     ) -> AsyncGenerator[Sequence[pb.Event], None]:
-        """Yield the changes of the range from `start_revision` on, once and in order.
+        """Yield each change to the key range exactly once and in order, starting at `start_revision`.
 
-        Yields an empty batch after every few seconds of silence. Raises Compacted, and EtcdUnavailable when the watch
-        is interrupted.
+        An idle watch yields an empty batch every few seconds. Raises Compacted, and EtcdUnavailable if the watch is
+        interrupted.
         """
         return watch(self, key, range_end, start_revision)
 
     async def grant(self, ttl_s: int) -> Lease:
-        """Return a new lease of at least `ttl_s` seconds. It is not kept alive yet.
+        """Create a lease with a TTL of at least `ttl_s` seconds. Call `Lease.keep_alive` to start renewing it.
 
-        Raises EtcdUnavailable, EtcdRefused. If an answer is lost, the unused lease expires by itself.
+        If a response is lost, the orphaned lease simply expires. Raises EtcdUnavailable, EtcdRequestRejected.
         """
         sent_s = now_s()
         reply: pb.LeaseGrantResponse = await self.call(
             lambda member: member.lease.LeaseGrant, pb.LeaseGrantRequest(TTL=ttl_s), write=False
         )
         if reply.error:
-            raise EtcdRefused(f"no lease granted: {reply.error}")
+            raise EtcdRequestRejected(f"failed to grant etcd lease: {reply.error}")
         return Lease(self, reply.ID, reply.TTL, sent_s)

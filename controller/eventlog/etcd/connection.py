@@ -1,6 +1,6 @@
-"""The connection to an etcd cluster. It selects a healthy member, logs in, and repeats calls where that is safe.
+"""Manages the connection to an etcd cluster: selects a healthy member, authenticates, and retries when that is safe.
 
-A write that may have been executed is never repeated here: only the caller knows what the write means.
+A write that may have been applied is never retried here, because only the caller knows whether it is idempotent.
 """
 
 from __future__ import annotations
@@ -17,41 +17,41 @@ from typing import Any, TypeVar
 import grpc
 from grpc.aio import AioRpcError
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.errors import (
-    AccessRefused,
-    AnswerMissing,
+    AccessDenied,
+    ClusterMismatch,
     EtcdError,
-    EtcdRefused,
+    EtcdRequestRejected,
     EtcdUnavailable,
     LossyVersion,
+    NoResponse,
     NotProposed,
-    OtherCluster,
     OutcomeUnknown,
     TokenStale,
-    translate,
+    translate_error,
 )
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 from souverix.tasks import spawn
 
 CONNECT_TIMEOUT_S = 1.0
-"""Time limit for one member to prove that it is alive. A dead or hung member must not use up the lease (commonly 5 s)
-before the next one is tried.
+"""Timeout for the liveness check of one member. It is short so that a dead or hung member cannot use up the leader
+lease (typically 5 s) before the next member is tried.
 """
-TRY_TIMEOUT_S = 3.0
-"""Time limit for one attempt of a call: far longer than the slowest healthy answer, an fsync on a busy disk."""
+ATTEMPT_TIMEOUT_S = 3.0
+"""Timeout for one attempt of a request. It is well above the slowest healthy response (an fsync on a busy disk)."""
 CALL_TIMEOUT_S = 10.0
-"""Time limit for a call with all its attempts: enough to try every member of a cluster of three."""
-FIRST_PAUSE_S = 0.02
-MAX_PAUSE_S = 1.0
-"""Pauses between attempts double up to this, so that a recovered cluster is found within about a second."""
+"""Total timeout for a request, including retries. It allows one attempt at each member of a three-member cluster."""
+INITIAL_BACKOFF_S = 0.02
+MAX_BACKOFF_S = 1.0
+"""Maximum retry backoff, chosen so that a recovered cluster is detected within about a second."""
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
-"""Largest message in either direction. etcd limits requests, and the watch events it sends, to about 1.5 MiB. A range
-may be four times as large as the 4 MiB that its reader expected.
+"""Maximum message size in either direction. etcd limits requests and watch responses to about 1.5 MiB. This limit
+allows a range response to be four times its target size of 4 MiB.
 """
 CHANNEL_GRACE_S = 5.0
-"""Time for calls in flight on a channel that is being replaced: only maintenance calls take longer."""
+"""Grace period for in-flight RPCs when a channel is replaced. Only maintenance RPCs take longer."""
 
 _FIRST_LOSSY = (3, 5, 0)
 _LAST_LOSSY = (3, 5, 2)
@@ -62,22 +62,22 @@ _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    # This module alone decides what is retried.
+    # Retries are handled by this module.
     ("grpc.enable_retries", 0),
-    # A new channel must open a new connection, with the certificates that were read for it.
+    # Do not share connections between channels, so that each new channel uses freshly loaded certificates.
     ("grpc.use_local_subchannel_pool", 1),
-    # The endpoints are members of our own cluster: ignore the proxy settings of the environment.
+    # Always connect to etcd directly, ignoring proxy environment variables.
     ("grpc.enable_http_proxy", 0),
 ]
 
 Metadata = tuple[tuple[str, str], ...]
 T = TypeVar("T")
-Method = Callable[["Member"], Callable[..., Awaitable[T]]]
-"""Selects the stub of one method from a member."""
+MethodSelector = Callable[["Member"], Callable[..., Awaitable[T]]]
+"""A function that selects an RPC method from a member's stubs."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Member:
+class MemberChannel:
     """An open channel to one endpoint."""
 
     address: str
@@ -94,38 +94,38 @@ class Member:
 class EndpointHealth:
     """The result of probing one endpoint."""
 
-    #: Whether a member that has an etcd leader answered.
+    #: Whether the member responded and has an etcd leader.
     is_up: bool
     #: None if the endpoint is down, or has rejected the probe.
     member_id: int | None = None
 
 
 class RetryBackoff:
-    """Exponential back-off with jitter: each call of `next_s` returns the next pause in seconds."""
+    """Exponential backoff with jitter."""
 
-    def __init__(self, first_s: float = FIRST_PAUSE_S, max_s: float = MAX_PAUSE_S) -> None:
+    def __init__(self, first_s: float = INITIAL_BACKOFF_S, max_s: float = MAX_BACKOFF_S) -> None:
         self._first_s = self._pause_s = first_s
         self._max_s = max_s
 
     def next_s(self) -> float:
-        """Return the next pause. The jitter prevents that replicas which failed together also retry together."""
-        pause_s, self._pause_s = self._pause_s, min(self._pause_s * 2, self._max_s)
-        return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret
+        """Return the next delay in seconds. Jitter keeps replicas that failed together from retrying in lockstep."""
+        delay_s, self._pause_s = self._pause_s, min(self._pause_s * 2, self._max_s)
+        return delay_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret
 
     def reset(self) -> None:
-        """Start again with the shortest pause, after a success."""
+        """Reset the delay to its initial value."""
         self._pause_s = self._first_s
 
 
-class Connection:
-    """Uses one healthy member at a time, and changes to another when it fails."""
+class EtcdConnection:
+    """A connection that uses one healthy etcd member at a time and fails over to the others."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: EtcdAccess) -> None:
         self._access = access
         self._addresses = access.addresses()
         self._next_address = 0
         self._is_closed = False
-        self._member: Member | None = None
+        self._member: MemberChannel | None = None
         self._connecting = asyncio.Lock()
         self._logging_in = asyncio.Lock()
         self._token: str | None = None
@@ -135,28 +135,28 @@ class Connection:
 
     @property
     def cluster_id(self) -> int:
-        """The cluster's id; known once a member was reached. Raises `EtcdUnavailable` before that."""
+        """The etcd cluster ID. Raises `EtcdUnavailable` if no member has been reached yet."""
         if self._cluster_id is None:
             raise EtcdUnavailable("not connected to etcd yet")
         return self._cluster_id
 
     @property
     def metadata(self) -> Metadata:
-        """Metadata for each call: our token, and a flag that makes a member without an etcd leader refuse the call."""
-        return _metadata(self._token)
+        """The gRPC request metadata: the auth token and etcd's require-leader flag."""
+        return _build_metadata(self._token)
 
     async def open(self) -> None:
-        """Connect, log in, and check every member that can be reached.
+        """Connect, authenticate, and validate every reachable member.
 
-        Raises EtcdUnavailable, AccessRefused, LossyVersion, EtcdRefused.
+        Raises EtcdUnavailable, AccessDenied, LossyVersion, EtcdRequestRejected.
         """
         deadline_s = time.monotonic() + CALL_TIMEOUT_S
         member = await self.member(deadline_s)
-        others = [address for address in self._addresses if address != member.address]
-        await asyncio.gather(*(self._check_in_background(address) for address in others))
+        other_addresses = [address for address in self._addresses if address != member.address]
+        await asyncio.gather(*(self._check_in_background(address) for address in other_addresses))
 
     async def close(self) -> None:
-        """Close all channels. Calls still in flight are cancelled, so end their tasks first."""
+        """Close all channels. This cancels in-flight RPCs, so stop their tasks first."""
         self._is_closed = True
         if self._member is not None:
             await self._member.channel.close()
@@ -166,47 +166,56 @@ class Connection:
         await asyncio.gather(*self._closing_channels, return_exceptions=True)
 
     async def call(
-        self, method: Method[T], request: Any, *, write: bool, try_timeout_s: float = TRY_TIMEOUT_S
+        self,
+        method: MethodSelector[T],
+        request: Any,
+        *,
+        write: bool,
+        try_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> T:
-        """Make one unary call. `try_timeout_s` limits each attempt; give slow calls more.
+        """Send a unary request, with a timeout of `try_timeout_s` per attempt.
 
-        Reads, and calls that were certainly not proposed, are repeated until CALL_TIMEOUT_S, if necessary at another
-        member. Raises OutcomeUnknown if the answer to a write is missing, EtcdUnavailable if nothing was sent or a read
-        got no answer, and the other errors of `translate`.
+        Reads, and writes that were definitely not proposed, are retried for up to CALL_TIMEOUT_S, on another member if
+        necessary. `write` marks a request that is not safe to retry otherwise.
+
+        Raises:
+            OutcomeUnknown: If a write got no response.
+            EtcdUnavailable: If the request could not be sent, or a read got no response.
+            EtcdError: For other failures; see `translate_error`.
         """
         deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, try_timeout_s)
         backoff = RetryBackoff()
         while True:
             member = await self.member(deadline_s)
             metadata, token = self.metadata, self._token
-            attempt_s = max(0.0, min(try_timeout_s, deadline_s - time.monotonic()))
+            timeout_s = max(0.0, min(try_timeout_s, deadline_s - time.monotonic()))
             try:
-                return await method(member)(request, timeout=attempt_s, metadata=metadata)
+                return await method(member)(request, timeout=timeout_s, metadata=metadata)
             except AioRpcError as error:
-                failure = translate(error)
+                failure = translate_error(error)
             except asyncio.CancelledError:
                 task = asyncio.current_task()
                 if self._is_closed or task is None or task.cancelling():
                     raise
-                failure = AnswerMissing("the channel was replaced during the call")
+                failure = NoResponse("the channel was replaced during the request")
             if isinstance(failure, TokenStale):
-                # This can repeat: any change to etcd's users or roles also invalidates a token that was just issued.
+                # This can happen repeatedly, because any change to etcd's users or roles invalidates all tokens.
                 await self.renew_token(token, failure, deadline_s)
-            elif isinstance(failure, NotProposed | AnswerMissing):
+            elif isinstance(failure, NotProposed | NoResponse):
                 self.mark_unhealthy(member)
             else:
                 raise failure
-            if write and isinstance(failure, AnswerMissing):
+            if write and isinstance(failure, NoResponse):
                 raise OutcomeUnknown(f"{member.address}: {failure}") from failure
-            pause_s = backoff.next_s()
-            if time.monotonic() + pause_s >= deadline_s:
+            delay_s = backoff.next_s()
+            if time.monotonic() + delay_s >= deadline_s:
                 raise EtcdUnavailable(f"{member.address}: {failure}") from failure
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
 
-    async def member(self, deadline_s: float) -> Member:
-        """Return a connected member. Waits for one until `deadline_s` (time.monotonic).
+    async def member(self, deadline_s: float) -> MemberChannel:
+        """Return a connected member, waiting at most until the monotonic time `deadline_s`.
 
-        Raises EtcdUnavailable, which lists what each endpoint answered.
+        Raises EtcdUnavailable with the last error from each endpoint.
         """
         if self._is_closed:  # Otherwise a lease that was not released would be renewed forever.
             raise EtcdUnavailable("the connection to etcd is closed")
@@ -221,8 +230,12 @@ class Connection:
                     self._member = await self._connect()
                 return self._member
         except TimeoutError as error:
-            text = "; ".join(f"{address}: {failure}" for address, failure in self._failures.items())
-            raise EtcdUnavailable(f"no etcd member answers ({text or 'none in time'})") from error
+            details = "; ".join(
+                f"{address}: {failure}" for address, failure in self._failures.items()
+            )
+            raise EtcdUnavailable(
+                f"no etcd member is reachable ({details or 'timed out'})"
+            ) from error
 
     async def probe_endpoints(self, key: bytes) -> dict[str, EndpointHealth]:
         """Return the health of every endpoint, by address. This only requires permission to read `key`.
@@ -237,20 +250,22 @@ class Connection:
         request, token = pb.RangeRequest(key=key, serializable=True), self._token
         member = self._open_channel(address)
         try:
-            reply = await member.kv.Range(request, timeout=TRY_TIMEOUT_S, metadata=self.metadata)
+            reply = await member.kv.Range(
+                request, timeout=ATTEMPT_TIMEOUT_S, metadata=self.metadata
+            )
         except AioRpcError as error:
-            failure = translate(error)
+            failure = translate_error(error)
             if isinstance(failure, TokenStale):
-                # A restarted member has forgotten the token. The next probe uses a new one.
+                # A member loses its tokens when it restarts. Get a new token for the next probe.
                 with suppress(EtcdError):
-                    await self._log_in(token, time.monotonic() + TRY_TIMEOUT_S)
-            return EndpointHealth(is_up=not isinstance(failure, NotProposed | AnswerMissing))
+                    await self._log_in(token, time.monotonic() + ATTEMPT_TIMEOUT_S)
+            return EndpointHealth(is_up=not isinstance(failure, NotProposed | NoResponse))
         finally:
             await member.channel.close()
         return EndpointHealth(is_up=True, member_id=reply.header.member_id)
 
-    def mark_unhealthy(self, member: Member) -> None:
-        """Use another member from now on, because this one did not answer."""
+    def mark_unhealthy(self, member: MemberChannel) -> None:
+        """Disconnect from an unresponsive member, so that the next request selects another one."""
         if member is self._member:
             self._close_later(member)
             self._member = None
@@ -258,29 +273,30 @@ class Connection:
     async def renew_token(
         self, stale_token: str | None, failure: EtcdError, deadline_s: float
     ) -> None:
-        """Log in again after etcd refused the token `stale_token`. Raises AccessRefused if the login is rejected."""
+        """Reauthenticate after etcd rejected `stale_token`. Raises AccessDenied if authentication fails."""
         if self._access.password is None:
-            raise AccessRefused(f"{failure}; give an etcd user and password") from failure
+            raise AccessDenied(f"{failure}; configure an etcd user and password") from failure
         await self._log_in(stale_token, deadline_s)
 
-    async def _connect(self) -> Member:
-        """Try the endpoints in turn until one works. The caller limits the time.
+    async def _connect(self) -> MemberChannel:
+        """Try the endpoints in round-robin order until one is healthy. The caller must apply a timeout.
 
-        Raises OtherCluster if only another cluster answers, as after a restore with a new cluster token.
+        Raises ClusterMismatch if only members of a different cluster respond, for example after a restore with a new
+        cluster token.
         """
         backoff = RetryBackoff()
         while True:
-            other_cluster = None
+            mismatch_error = None
             for _ in self._addresses:
                 member = self._open_channel(self._addresses[self._next_address])
-                # However this attempt ends, even by the caller's timeout, the next one uses another endpoint.
+                # Advance first, so that the next attempt uses another endpoint even if this one is cancelled.
                 self._next_address = (self._next_address + 1) % len(self._addresses)
                 try:
                     self._token = await self._check(member)
-                except OtherCluster as error:
-                    other_cluster = error
+                except ClusterMismatch as error:
+                    mismatch_error = error
                     self._close_later(member)
-                except (NotProposed, AnswerMissing, TokenStale) as error:
+                except (NotProposed, NoResponse, TokenStale) as error:
                     self._failures[member.address] = str(error)
                     self._close_later(member)
                 except BaseException:
@@ -289,18 +305,18 @@ class Connection:
                 else:
                     self._failures.clear()
                     return member
-            if other_cluster is not None:
-                raise other_cluster
+            if mismatch_error is not None:
+                raise mismatch_error
             await asyncio.sleep(backoff.next_s())
 
-    def _open_channel(self, address: str) -> Member:
+    def _open_channel(self, address: str) -> MemberChannel:
         tls = self._access.tls
         channel = (
             grpc.aio.secure_channel(address, tls.read(), _CHANNEL_OPTIONS)
             if tls is not None
             else grpc.aio.insecure_channel(address, _CHANNEL_OPTIONS)
         )
-        return Member(
+        return MemberChannel(
             address,
             channel,
             kv=rpc.KVStub(channel),
@@ -311,31 +327,32 @@ class Connection:
             auth=rpc.AuthStub(channel),
         )
 
-    async def _check(self, member: Member) -> str | None:
-        """Check that the member is a live voter of our cluster, with a safe version. Return a new token, if any.
+    async def _check(self, member: MemberChannel) -> str | None:
+        """Check that the member is a live voter in the expected cluster and runs a safe version.
 
-        An earlier token is not reused: etcd blocks calls whose token names a Raft index that it has not reached, and a
-        snapshot restore resets that index.
+        Return a new auth token, or None if no password is configured. The previous token is not reused, because etcd
+        blocks requests whose token refers to a Raft index that it has not reached, and a snapshot restore resets that
+        index.
         """
-        # A login is slow by design, so a call without a token finds a dead member sooner.
+        # Authentication is slow by design, so an unauthenticated request detects a dead member sooner.
         status = await _status_if_permitted(member, None)
         token = await self._authenticate(member)
         if status is None and token is not None:
             status = await _status_if_permitted(member, token)
         if status is None:
-            cluster_id = await _cluster_id_of(member, token)
+            cluster_id = await _read_cluster_id(member, token)
         else:
             cluster_id = status.header.cluster_id
-            # The lossy versions answer Status for every user.
+            # The versions that can lose data allow every user to call Status, so they cannot bypass this check.
             if not self._access.accept_lossy_versions:
-                refuse_lossy_version(status.version)
+                require_safe_version(status.version)
             if status.isLearner:
                 raise NotProposed("the member is a learner")
         if self._cluster_id is None:
             self._cluster_id = cluster_id
         if self._cluster_id != cluster_id:
-            raise OtherCluster(
-                f"{member.address} belongs to etcd cluster {cluster_id:x}, not to {self._cluster_id:x}"
+            raise ClusterMismatch(
+                f"{member.address} belongs to etcd cluster {cluster_id:x}, expected {self._cluster_id:x}"
             )
         return token
 
@@ -343,16 +360,16 @@ class Connection:
         member = self._open_channel(address)
         try:
             await self._check(member)
-        except OtherCluster as error:
-            raise EtcdRefused(f"{error}; correct the list of endpoints") from error
-        except (NotProposed, AnswerMissing, TokenStale):
+        except ClusterMismatch as error:
+            raise EtcdRequestRejected(f"{error}; check the configured etcd endpoints") from error
+        except (NotProposed, NoResponse, TokenStale):
             # The member is unreachable now. It is checked again before it is used.
             return
         finally:
             self._close_later(member)
 
-    def _close_later(self, member: Member) -> None:
-        # Closing at once would fail calls in flight that may still be answered.
+    def _close_later(self, member: MemberChannel) -> None:
+        # Closing immediately would fail in-flight RPCs that may still succeed.
         task = spawn(member.channel.close(CHANNEL_GRACE_S), on_failure=None)
         self._closing_channels.add(task)
         task.add_done_callback(self._closing_channels.discard)
@@ -364,52 +381,59 @@ class Connection:
                 try:
                     self._token = await self._authenticate(member)
                     return
-                except (NotProposed, AnswerMissing) as error:
+                except (NotProposed, NoResponse) as error:
                     self.mark_unhealthy(member)
                     if time.monotonic() >= deadline_s:
                         raise EtcdUnavailable(f"{member.address}: {error}") from error
 
-    async def _authenticate(self, member: Member) -> str | None:
-        """Return a new token, or None without a password. Raises AccessRefused, NotProposed, AnswerMissing."""
+    async def _authenticate(self, member: MemberChannel) -> str | None:
+        """Return a new auth token, or None without a password. Raises AccessDenied, NotProposed, NoResponse."""
         if (password := self._access.password) is None:
             return None
         request = pb.AuthenticateRequest(name=password.user, password=password.password)
         try:
-            reply: pb.AuthenticateResponse = await _answer(
-                member.auth.Authenticate(request, timeout=TRY_TIMEOUT_S)
+            reply: pb.AuthenticateResponse = await _await_response(
+                member.auth.Authenticate(request, timeout=ATTEMPT_TIMEOUT_S)
             )
-        except (EtcdRefused, TokenStale) as error:
-            raise AccessRefused(f"etcd does not let user {password.user!r} in: {error}") from error
+        except (EtcdRequestRejected, TokenStale) as error:
+            raise AccessDenied(
+                f"etcd authentication failed for user {password.user!r}: {error}"
+            ) from error
         return reply.token
 
 
-def _metadata(token: str | None) -> Metadata:
+def _build_metadata(token: str | None) -> Metadata:
     return (("hasleader", "true"),) if token is None else (("hasleader", "true"), ("token", token))
 
 
-async def _answer(call: Awaitable[T]) -> T:
+async def _await_response(call: Awaitable[T]) -> T:
     try:
         return await call
     except AioRpcError as error:
-        raise translate(error) from error
+        raise translate_error(error) from error
 
 
-async def _status_if_permitted(member: Member, token: str | None) -> pb.StatusResponse | None:
-    """Depending on its version, etcd answers Status for anybody, for any user, or only for the root role."""
+async def _status_if_permitted(
+    member: MemberChannel, token: str | None
+) -> pb.StatusResponse | None:
+    """Return the member's status, or None if access is denied.
+
+    Depending on the etcd version, Status is open to everyone, to authenticated users, or only to the root role.
+    """
     call: Awaitable[pb.StatusResponse] = member.maintenance.Status(
-        pb.StatusRequest(), timeout=CONNECT_TIMEOUT_S, metadata=_metadata(token)
+        pb.StatusRequest(), timeout=CONNECT_TIMEOUT_S, metadata=_build_metadata(token)
     )
-    with suppress(TokenStale, EtcdRefused):
-        return await _answer(call)
+    with suppress(TokenStale, EtcdRequestRejected):
+        return await _await_response(call)
     return None
 
 
-async def _cluster_id_of(member: Member, token: str | None) -> int:
+async def _read_cluster_id(member: MemberChannel, token: str | None) -> int:
     """Read the cluster ID with an empty transaction, which needs no permission and which a learner rejects."""
     call: Awaitable[pb.TxnResponse] = member.kv.Txn(
-        pb.TxnRequest(), timeout=TRY_TIMEOUT_S, metadata=_metadata(token)
+        pb.TxnRequest(), timeout=ATTEMPT_TIMEOUT_S, metadata=_build_metadata(token)
     )
-    return (await _answer(call)).header.cluster_id
+    return (await _await_response(call)).header.cluster_id
 
 
 def is_lossy_version(version: str) -> bool:
@@ -418,7 +442,7 @@ def is_lossy_version(version: str) -> bool:
     return _FIRST_LOSSY <= numbers <= _LAST_LOSSY
 
 
-def refuse_lossy_version(version: str) -> None:
+def require_safe_version(version: str) -> None:
     """Raises `LossyVersion` if `version` can lose writes."""
     if is_lossy_version(version):
         raise LossyVersion(
@@ -427,5 +451,5 @@ def refuse_lossy_version(version: str) -> None:
         )
 
 
-def _is_ready(member: Member) -> bool:
+def _is_ready(member: MemberChannel) -> bool:
     return member.channel.get_state() is grpc.ChannelConnectivity.READY

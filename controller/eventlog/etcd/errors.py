@@ -1,7 +1,7 @@
-"""The errors of the etcd client, grouped by what the caller may conclude from them.
+"""etcd client errors, classified by what the caller can conclude from them.
 
-`translate` is the only place that interprets gRPC statuses. A write with an uncertain outcome is always OutcomeUnknown,
-whatever its status was.
+Only `translate_error` interprets gRPC statuses. A write with an uncertain outcome always raises OutcomeUnknown,
+regardless of its status.
 """
 
 from __future__ import annotations
@@ -11,87 +11,91 @@ from grpc.aio import AioRpcError
 
 
 class EtcdError(Exception):
-    """Base class of all errors of the etcd client."""
+    """Base class for etcd client errors."""
 
 
 class EtcdUnavailable(EtcdError):
-    """No member answered in time. Nothing was written; the caller may repeat the call."""
+    """No member responded in time. Nothing was written, and the request can be retried."""
 
 
-class OtherCluster(EtcdUnavailable):
-    """An endpoint belongs to another cluster than the one that this client reached first."""
+class ClusterMismatch(EtcdUnavailable):
+    """An endpoint belongs to a different cluster from the one that this client first connected to."""
 
 
 class OutcomeUnknown(EtcdError):
-    """A write was sent but not answered: it may have taken effect, or may still do so."""
+    """A write was sent but got no response. It may have been applied, or may still be applied."""
 
 
-class EtcdRefused(EtcdError):
-    """etcd refused the request permanently (permission, size, syntax). Nothing was written."""
+class EtcdRequestRejected(EtcdError):
+    """etcd permanently rejected the request (permissions, size or syntax). Nothing was written."""
 
 
 class SpaceExceeded(EtcdError):
-    """etcd's quota is used up. etcd refuses a write before it proposes it, or while it applies it. In the second case,
-    the write is stored all the same.
+    """etcd's storage quota is exceeded.
+
+    etcd detects this either before proposing a write or while applying it. In the latter case, the write is stored
+    despite the error.
     """
 
 
-class AccessRefused(EtcdRefused):
-    """The user, password, certificate or role does not allow the call."""
+class AccessDenied(EtcdRequestRejected):
+    """Authentication or authorization failed."""
 
 
-class LossyVersion(EtcdRefused):
+class LossyVersion(EtcdRequestRejected):
     """The server's version is known to lose data."""
 
 
 class LeaseExpired(EtcdError):
-    """The lease has expired, or was lost in a restore. Nothing was written; the caller may get a new one."""
+    """The lease has expired or was lost in a restore. Nothing was written, and the caller can request a new lease."""
 
 
 class ReplyTooLarge(EtcdError):
-    """The answer is larger than we accept: ask for less."""
+    """The response exceeds the maximum message size. Request a smaller range."""
 
 
 class Compacted(EtcdError):
-    """The requested revision was compacted. `revision` is the first one left, 0 if unknown."""
+    """The requested revision was compacted. `revision` is the oldest available revision, or 0 if unknown."""
 
     def __init__(self, revision: int) -> None:
-        super().__init__(f"the requested revision was compacted; the oldest one is {revision}")
+        super().__init__(
+            f"the requested revision was compacted; the oldest available revision is {revision}"
+        )
         self.revision = revision
 
 
 class TokenStale(EtcdError):
-    """etcd did not accept the token: log in again. Callers get AccessRefused or EtcdUnavailable instead."""
+    """etcd rejected the auth token. This error is internal; callers see AccessDenied or EtcdUnavailable."""
 
 
 class NotProposed(EtcdError):
-    """The member refused before it proposed anything: the call can safely be repeated, at any member."""
+    """The member rejected the request before proposing it to Raft, so it is safe to retry on any member."""
 
 
-class AnswerMissing(EtcdError):
-    """The call ended without an answer: a read may be repeated, a write is OutcomeUnknown."""
+class NoResponse(EtcdError):
+    """The request got no response. A read can be retried; for a write, this becomes OutcomeUnknown."""
 
 
-# etcd's messages for requests that it refused before they reached the consensus.
-_DECLINED_EARLY = (
+# etcd error messages for requests that were rejected before being proposed to Raft.
+_NOT_PROPOSED_MESSAGES = (
     "etcdserver: no leader",
     "etcdserver: too many requests",
     "etcdserver: rpc not supported for learner",
-    # A change of the members waits until all have been connected for five seconds.
+    # Membership changes are rejected until all members have been connected for five seconds.
     "etcdserver: unhealthy cluster",
 )
-# etcd's messages for a wrong or missing token. It checks the token before it applies anything.
-_TOKEN_AT_FAULT = (
+# etcd error messages for an invalid or missing token. The token is checked before a request is applied.
+_INVALID_TOKEN_MESSAGES = (
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
 )
 _SPACE_EXCEEDED = "etcdserver: mvcc: database space exceeded"
-MAKE_ROOM = (
-    "raise etcd's quota, or compact it and defragment every member, then disarm its alarm NOSPACE"
+QUOTA_EXCEEDED_HINT = (
+    "increase the etcd quota, or compact and defragment every member; then disarm the NOSPACE alarm"
 )
-"""The operator's next step when etcd's quota is used up."""
-_REFUSED = frozenset(
+"""The remedy shown to operators when etcd's quota is exceeded."""
+_PERMANENT_CODES = frozenset(
     {
         StatusCode.INVALID_ARGUMENT,
         StatusCode.FAILED_PRECONDITION,
@@ -104,24 +108,24 @@ _REFUSED = frozenset(
 )
 
 
-def translate(error: AioRpcError) -> EtcdError:
-    """Return the error that tells what the caller may conclude from a failed call."""
+def translate_error(error: AioRpcError) -> EtcdError:
+    """Map a gRPC error to the corresponding `EtcdError`."""
     code, details = error.code(), error.details() or ""
     text = f"{details or 'no details'} ({code.name})"
-    if details.startswith(_TOKEN_AT_FAULT) or code is StatusCode.UNAUTHENTICATED:
+    if details.startswith(_INVALID_TOKEN_MESSAGES) or code is StatusCode.UNAUTHENTICATED:
         return TokenStale(text)
-    if details.startswith(_DECLINED_EARLY):
+    if details.startswith(_NOT_PROPOSED_MESSAGES):
         return NotProposed(text)
     if code is StatusCode.PERMISSION_DENIED:
-        return AccessRefused(text)
+        return AccessDenied(text)
     if code is StatusCode.OUT_OF_RANGE and "compacted" in details:
         return Compacted(0)
     if details.startswith(_SPACE_EXCEEDED):
-        return SpaceExceeded(f"{text}: {MAKE_ROOM}")
+        return SpaceExceeded(f"{text}: {QUOTA_EXCEEDED_HINT}")
     if code is StatusCode.RESOURCE_EXHAUSTED and "larger than max" in details:
         return ReplyTooLarge(text)
     if details.startswith("etcdserver: requested lease not found"):
         return LeaseExpired(text)
-    if code in _REFUSED:
-        return EtcdRefused(text)
-    return AnswerMissing(text)
+    if code in _PERMANENT_CODES:
+        return EtcdRequestRejected(text)
+    return NoResponse(text)

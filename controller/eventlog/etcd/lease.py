@@ -1,11 +1,11 @@
-"""An etcd lease. This module keeps it alive, and knows for how long it is certainly valid.
+"""Keeps an etcd lease alive and tracks how long it is guaranteed to be valid.
 
-Validity counts from the time when the last answered ping was sent. So the client never considers a lease valid for
-longer than the server does. This is still only a belief: a write that must not happen without the lease must compare
-the key bound to it.
+The TTL is measured from the time at which the last acknowledged keep-alive was sent, so the client never considers a
+lease valid for longer than the server does. This local check is still only advisory: a write that requires the lease
+must also compare the key attached to it.
 
-An answer counts even if it is late. A process that ends ten thousand streams at once does everything late, including
-the reading of answers. If it gave up late pings, it would lose a lease that the server has renewed.
+Late responses still extend the lease. An overloaded process, for example one that is closing ten thousand streams,
+reads responses late. Discarding them would make it give up a lease that the server has renewed.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ import time
 
 from grpc import aio
 
-from controller.eventlog.etcd.connection import Connection, Member, RetryBackoff
+from controller.eventlog.etcd.connection import EtcdConnection, MemberChannel, RetryBackoff
 from controller.eventlog.etcd.errors import (
-    AccessRefused,
-    AnswerMissing,
+    AccessDenied,
     EtcdError,
+    NoResponse,
     TokenStale,
-    translate,
+    translate_error,
 )
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.tasks import spawn
 
 PINGS_PER_TTL = 3
-"""Pings per time to live: two may fail before the lease is in danger."""
-TRIES_PER_PING = 2
-"""Attempts per ping interval. Each goes to another member, so that a hung member leaves enough time.
+"""Keep-alives per TTL. Two can fail before the lease is at risk."""
+ATTEMPTS_PER_PING = 2
+"""Attempts per keep-alive interval. Each retry uses a different member, so one hung member cannot expire the lease.
 
-At most six pings are in progress.
+At most six keep-alives are in flight.
 """
 
 _log = logging.getLogger(__name__)
 
 
 def now_s() -> float:
-    """Return the time of a clock that never jumps, and goes on while the machine sleeps, as the server's does."""
+    """Return a monotonic time that, where supported, keeps advancing while the machine is suspended."""
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
@@ -49,7 +49,9 @@ def now_s() -> float:
 class Lease:
     """A granted lease, kept alive until it is revoked or lost."""
 
-    def __init__(self, connection: Connection, lease_id: int, ttl_s: int, sent_s: float) -> None:
+    def __init__(
+        self, connection: EtcdConnection, lease_id: int, ttl_s: int, sent_s: float
+    ) -> None:
         self._connection = connection
         self.lease_id = lease_id
         self.ttl_s = ttl_s
@@ -60,13 +62,13 @@ class Lease:
 
     @property
     def valid(self) -> bool:
-        """Whether the lease is certainly valid. Once false, always false."""
+        """Whether the lease is guaranteed to be valid. A lost lease never becomes valid again."""
         if now_s() >= self._valid_until_s:
             self._lost.set()
         return not self._lost.is_set()
 
     def keep_alive(self) -> None:
-        """Start to renew the lease, until it is lost or released."""
+        """Renew the lease in the background until it is lost or released."""
         self._keep_alive_task = spawn(self._keep_alive_loop(), on_failure=None)
 
     async def lost(self) -> None:
@@ -74,7 +76,7 @@ class Lease:
         await self._lost.wait()
 
     async def abandon(self) -> None:
-        """Treat the lease as lost and stop renewing it. It expires by itself."""
+        """Mark the lease as lost and stop renewing it, leaving it to expire."""
         self._lost.set()
         if self._keep_alive_task is not None:
             self._keep_alive_task.cancel()
@@ -82,9 +84,9 @@ class Lease:
             self._keep_alive_task = None
 
     async def revoke(self) -> None:
-        """Stop renewing the lease and tell the server, so that the keys bound to it are deleted now.
+        """Revoke the lease, which immediately deletes the keys attached to it.
 
-        Raises EtcdError if the server cannot be reached; the lease then expires by itself.
+        Raises EtcdError if etcd is unreachable. The lease then expires after its TTL.
         """
         await self.abandon()
         request = pb.LeaseRevokeRequest(ID=self.lease_id)
@@ -92,27 +94,28 @@ class Lease:
 
     async def _keep_alive_loop(self) -> None:
         interval_s = self.ttl_s / PINGS_PER_TTL
-        attempt_s = interval_s / TRIES_PER_PING
+        attempt_s = interval_s / ATTEMPTS_PER_PING
         backoff = RetryBackoff(max_s=attempt_s)
         try:
             while self.valid:
-                pause_s = interval_s
+                delay_s = interval_s
                 try:
                     await self._ping(min(attempt_s, self._remaining_s()))
                     backoff.reset()
                 except EtcdError as error:
                     _log.info("failed to renew lease %x: %s; retrying", self.lease_id, error)
-                    pause_s = backoff.next_s()
+                    delay_s = backoff.next_s()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._lost.wait(), min(pause_s, self._remaining_s()))
+                    await asyncio.wait_for(self._lost.wait(), min(delay_s, self._remaining_s()))
         finally:
             self._lost.set()
             for renewal in self._in_flight:
                 renewal.cancel()
 
     async def _ping(self, attempt_s: float) -> None:
-        """Renew the lease at one member. Raises EtcdError, also if there is no answer within `attempt_s` seconds. A
-        later answer still counts.
+        """Send one keep-alive. Raises EtcdError if it fails or gets no response within `attempt_s` seconds.
+
+        A response that arrives after the timeout still extends the lease.
         """
         deadline_s = time.monotonic() + attempt_s
         member = await self._connection.member(deadline_s)
@@ -122,7 +125,7 @@ class Lease:
         done, _ = await asyncio.wait((renewal,), timeout=max(0.0, deadline_s - time.monotonic()))
         if not done:
             self._connection.mark_unhealthy(member)
-            raise AnswerMissing(f"{member.address} gave no answer within {attempt_s:.2f} s")
+            raise NoResponse(f"{member.address} did not respond within {attempt_s:.2f} s")
         renewal.result()
 
     def _on_renewal_done(self, renewal: asyncio.Task[None]) -> None:
@@ -131,20 +134,20 @@ class Lease:
             level = logging.DEBUG if isinstance(error, EtcdError) else logging.ERROR
             _log.log(level, "keep-alive of lease %x failed: %r", self.lease_id, error)
 
-    async def _renew(self, member: Member) -> None:
+    async def _renew(self, member: MemberChannel) -> None:
         metadata = self._connection.metadata
         sent_s = now_s()
-        # Use one short stream for each ping, so that each has a fresh token and a healthy member.
+        # Open a new stream per keep-alive, so that it uses the current token and a healthy member.
         call = member.lease.LeaseKeepAlive(metadata=metadata)
         try:
             await call.write(pb.LeaseKeepAliveRequest(ID=self.lease_id))
             reply = await call.read()
         except asyncio.InvalidStateError as error:
             self._connection.mark_unhealthy(member)
-            raise AnswerMissing(f"{member.address} ended the keepalive stream") from error
+            raise NoResponse(f"{member.address} closed the keep-alive stream") from error
         except aio.AioRpcError as error:
-            failure = translate(error)
-            if isinstance(failure, TokenStale | AccessRefused):
+            failure = translate_error(error)
+            if isinstance(failure, TokenStale | AccessDenied):
                 stale_token = dict(metadata).get("token")
                 deadline_s = time.monotonic() + self._remaining_s()
                 await self._connection.renew_token(stale_token, failure, deadline_s)
@@ -155,7 +158,7 @@ class Lease:
             call.cancel()
         if reply is aio.EOF:
             self._connection.mark_unhealthy(member)
-            raise AnswerMissing(f"{member.address} ended the keepalive stream")
+            raise NoResponse(f"{member.address} closed the keep-alive stream")
         self._on_reply(reply, sent_s)
 
     def _remaining_s(self) -> float:

@@ -7,34 +7,34 @@ import re
 import shutil
 import subprocess
 
-from controller.eventlog.errors import LogRefused
+from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.connection import is_lossy_version
 
 #: Learners and several flags that the controller passes were added in this version.
-OLDEST_VERSION = (3, 4)
+MIN_VERSION = (3, 4)
 
 VERSION_TIMEOUT_S = 30.0
 
-_IN_SETTINGS = (
+_DEFAULT_ADVICE = (
     "Install etcd (on Debian: apt-get install etcd-server), or set log.etcd_binary to its path. For a new or restored "
     'log, you can set log.kind = "sqlite" or log.endpoints instead'
 )
 
 
-def find_etcd(binary: str = "etcd", advice: str = _IN_SETTINGS) -> str:
+def find_etcd(binary: str = "etcd", advice: str = _DEFAULT_ADVICE) -> str:
     """Returns the absolute path of a supported etcd. Blocks while it runs `etcd --version`.
 
-    `binary` is a path, or a name on PATH. Raises `LogRefused`, with the cause followed by `advice`, if the executable
+    `binary` is a path, or a name on PATH. Raises `LogRequestRejected`, with the cause followed by `advice`, if the executable
     is missing, does not run, or has an unsupported version.
     """
-    program = shutil.which(binary)
-    if program is None:
-        raise LogRefused(f"etcd not found as {binary!r}. {advice}")
+    executable = shutil.which(binary)
+    if executable is None:
+        raise LogRequestRejected(f"etcd not found as {binary!r}. {advice}")
     try:
-        release_series(program)
-    except LogRefused as problem:
-        raise LogRefused(f"{problem}. {advice}") from problem
-    return os.path.abspath(program)
+        detect_etcd_version(executable)
+    except LogRequestRejected as error:
+        raise LogRequestRejected(f"{error}. {advice}") from error
+    return os.path.abspath(executable)
 
 
 def etcd_environment() -> dict[str, str]:
@@ -46,11 +46,14 @@ def etcd_environment() -> dict[str, str]:
     }
 
 
-def release_series(program: str) -> tuple[int, int]:
-    """Returns the major and minor version of a supported etcd. Blocks, and raises `LogRefused` for other programs."""
+def detect_etcd_version(executable: str) -> tuple[int, int]:
+    """Returns the major and minor version of an etcd executable. Blocks while it runs.
+
+    Raises `LogRequestRejected` if the executable fails to run or is not a supported etcd.
+    """
     try:
         output = subprocess.run(
-            [program, "--version"],
+            [executable, "--version"],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -60,13 +63,15 @@ def release_series(program: str) -> tuple[int, int]:
             check=False,
         ).stdout
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise LogRefused(f"cannot run {program}: {error}") from error
-    found = re.search(r"^etcd Version: ((\d+)\.(\d+)\S*)", output, re.MULTILINE)
-    if found is None:
-        raise LogRefused(f"`{program} --version` printed no etcd version: {output.strip()[:200]!r}")
-    version, major, minor = found.groups()
-    if (int(major), int(minor)) < OLDEST_VERSION or is_lossy_version(version):
-        raise LogRefused(
-            f"{program} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
+        raise LogRequestRejected(f"cannot run {executable}: {error}") from error
+    match = re.search(r"^etcd Version: ((\d+)\.(\d+)\S*)", output, re.MULTILINE)
+    if match is None:
+        raise LogRequestRejected(
+            f"`{executable} --version` did not print an etcd version: {output.strip()[:200]!r}"
+        )
+    version, major, minor = match.groups()
+    if (int(major), int(minor)) < MIN_VERSION or is_lossy_version(version):
+        raise LogRequestRejected(
+            f"{executable} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
         )
     return int(major), int(minor)

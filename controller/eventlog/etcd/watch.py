@@ -15,34 +15,43 @@ from collections.abc import AsyncGenerator, Sequence
 
 from grpc import aio
 
-from controller.eventlog.etcd.connection import CALL_TIMEOUT_S, TRY_TIMEOUT_S, Connection
-from controller.eventlog.etcd.errors import Compacted, EtcdUnavailable, translate
+from controller.eventlog.etcd.connection import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, EtcdConnection
+from controller.eventlog.etcd.errors import Compacted, EtcdUnavailable, translate_error
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
-QUIET_S = 3.0
-"""Silence after which a watch yields an empty batch."""
+IDLE_INTERVAL_S = 3.0
+"""Idle time after which a watch yields an empty batch."""
 
 
 async def watch(
-    connection: Connection, key: bytes, range_end: bytes, start_revision: int
+    connection: EtcdConnection, key: bytes, range_end: bytes, start_revision: int
 ) -> AsyncGenerator[Sequence[pb.Event], None]:
-    """Implements `Etcd.watch`. Raises `Compacted` and `EtcdUnavailable`."""
+    """Implements `Etcd.watch`. Raises `Compacted` and `EtcdUnavailable`.
+
+    Args:
+        connection: Provides the member on which the watch is opened.
+        key: The key to watch, or the start of the range.
+        range_end: The exclusive end of the range, or empty to watch a single key.
+        start_revision: The first revision to report.
+    """
     request = pb.WatchCreateRequest(
         key=key, range_end=range_end, start_revision=start_revision, fragment=True
     )
     member = await connection.member(time.monotonic() + CALL_TIMEOUT_S)
     call = member.watch.Watch(metadata=connection.metadata)
     try:
-        await asyncio.wait_for(call.write(pb.WatchRequest(create_request=request)), TRY_TIMEOUT_S)
+        await asyncio.wait_for(
+            call.write(pb.WatchRequest(create_request=request)), ATTEMPT_TIMEOUT_S
+        )
         while True:
             # Cancelling a read cancels the whole call, so the timeout must leave the read running.
-            reading = asyncio.ensure_future(call.read())
+            read_task = asyncio.ensure_future(call.read())
             try:
-                while not (await asyncio.wait({reading}, timeout=QUIET_S))[0]:
+                while not (await asyncio.wait({read_task}, timeout=IDLE_INTERVAL_S))[0]:
                     yield ()
             finally:
-                reading.cancel()
-            if reading.cancelled() or (reply := reading.result()) is aio.EOF:
+                read_task.cancel()
+            if read_task.cancelled() or (reply := read_task.result()) is aio.EOF:
                 raise EtcdUnavailable(f"{member.address}: the watch stream was closed")
             if reply.compact_revision:
                 raise Compacted(reply.compact_revision)
@@ -54,6 +63,6 @@ async def watch(
     except (TimeoutError, asyncio.InvalidStateError) as error:
         raise EtcdUnavailable(f"{member.address} did not accept the watch") from error
     except aio.AioRpcError as error:
-        raise EtcdUnavailable(f"{member.address}: {translate(error)}") from error
+        raise EtcdUnavailable(f"{member.address}: {translate_error(error)}") from error
     finally:
         call.cancel()

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from controller.config.named_files import ReferencedFile, list_referenced_files
-from controller.eventlog.archive.archived_log import ArchivedLog, gather
+from controller.eventlog.archive.archived_log import ArchivedLog, read_segment_commits
 from controller.eventlog.archive.directory import file_name
-from controller.eventlog.archive.segment import Segment, encode_segment, segment_of
+from controller.eventlog.archive.segment import Segment, build_segment, encode_segment
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH, Head
 from controller.replica.blobs import BlobStore, ChunkMissing
@@ -201,8 +201,8 @@ class BackupMaker:
         archived = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
         if archived is not None and archived[0].end <= end:
             return archived
-        commits, _ = await gather(log, head.next_offset, end)
-        segment = segment_of(head.nonce, head.hash, commits)
+        commits, _ = await read_segment_commits(log, head.next_offset, end)
+        segment = build_segment(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 
     async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:

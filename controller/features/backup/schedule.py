@@ -23,7 +23,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from controller.eventlog.child_process import ChildFailed, run_module
-from controller.eventlog.disk import MIB, space_at
+from controller.eventlog.disk import MIB, get_disk_space
 from controller.eventlog.errors import LogError
 from controller.features.backup.changes import UnsavedChanges
 from controller.features.backup.making import BackupMaker
@@ -210,7 +210,10 @@ class BackupSchedule:
 
     def _check_disk_space(self, size_bytes: int) -> None:
         """Checks that the disk has `size_bytes` free, beyond the reserve. Raises `BackupFailed`, `OSError`."""
-        needed_bytes, free_bytes = size_bytes + RESERVED_BYTES, space_at(self._directory).free_bytes
+        needed_bytes, free_bytes = (
+            size_bytes + RESERVED_BYTES,
+            get_disk_space(self._directory).free_bytes,
+        )
         if free_bytes < needed_bytes:
             raise BackupFailed(
                 f"{self._directory} has {free_bytes // MIB} MiB free, and {needed_bytes // MIB} are needed for a "

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import numpy as np
 
-from controller.eventlog.disk import refusal_at
+from controller.eventlog.disk import disk_unwritable_reason
 
 KEPT_DAYS: Final = 30
 
@@ -68,7 +68,7 @@ class PointHistory(Generic[Point]):
     def add_if_possible(self, measured: Mapping[str, Point]) -> str:
         """Like `add`, but returns the error message instead of raising; empty on success."""
         try:
-            problem = refusal_at(self._directory.parent)
+            problem = disk_unwritable_reason(self._directory.parent)
             if not problem:
                 self.add(measured)
         except OSError as error:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from pathlib import Path
 
 from controller.errors.exceptions import JournalClosed
-from controller.eventlog.disk import space_at
+from controller.eventlog.disk import get_disk_space
 from controller.readmodel.domain_summaries import ScopeSums
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
@@ -118,7 +118,7 @@ class Gauges:
 
     def _storage_gauges(self) -> Iterator[GaugeValue]:
         with contextlib.suppress(OSError):
-            disk = space_at(self._replica.config.controller.data_dir)
+            disk = get_disk_space(self._replica.config.controller.data_dir)
             yield catalogue.DISK_FREE, 0 if disk.refusal() else disk.free_bytes
         storage = self._replica.log_storage
         if storage is not None:

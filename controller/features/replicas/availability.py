@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
-from controller.eventlog.errors import LogError, LogRefused
+from controller.eventlog.errors import LogError, LogRequestRejected
 from controller.eventlog.etcd.connection import EndpointHealth
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.fleet.attention.signals import AvailabilitySignal
@@ -121,7 +121,7 @@ class AvailabilityMonitor:
     ) -> int | None:
         """Sets the member state of `replicas`. Returns how many voters etcd can still lose, or None if unknown."""
         if not self._replica.config.log.member_address:
-            with suppress(LogRefused):
+            with suppress(LogRequestRejected):
                 return spare_external_voters((await etcd.members()).values(), self._endpoints)
             return None
         members, healthy = await etcd.members(), 0

@@ -19,9 +19,9 @@ from pathlib import Path
 
 from controller.config.sections import ControllerConfig
 from controller.eventlog.encoding import encode_head
-from controller.eventlog.errors import LogRefused, Trimmed
+from controller.eventlog.errors import LogRequestRejected, Trimmed
 from controller.eventlog.etcd_log import EtcdLog
-from controller.eventlog.local_log import SQLITE, MovedLog, is_shared, local_logs
+from controller.eventlog.local_log import SQLITE_FILE, MovedLog, find_local_logs, is_shared
 from controller.eventlog.port import Head, StoredLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.replica.configured_log import found_cluster, locked, open_store
@@ -35,12 +35,12 @@ MOVED_SUFFIX = ".moved"
 async def move_log(config: ControllerConfig, progress: Callable[[int], None]) -> MovedLog:
     """Moves the local log to the store that the settings name, or completes such a move.
 
-    `progress` is called with numbers of commits. Raises `LogRefused` if the log must not go there; also other
+    `progress` is called with numbers of commits. Raises `LogRequestRejected` if the log must not go there; also other
     `LogError`, `StoreInUse`, `ConfigError`, `OSError`.
     """
     data_dir = config.controller.data_dir
     if not is_shared(config):
-        raise LogRefused(
+        raise LogRequestRejected(
             "where to? Give --member-port, or write the endpoints of your etcd into [log]"
         )
     with locked(data_dir):
@@ -59,14 +59,16 @@ async def move_log(config: ControllerConfig, progress: Callable[[int], None]) ->
 
 
 def _source_in(data_dir: Path) -> str:
-    """Raises `LogRefused` unless there is exactly one local log."""
-    match local_logs(data_dir):
+    """Raises `LogRequestRejected` unless there is exactly one local log."""
+    match find_local_logs(data_dir):
         case [source]:
             return source
         case []:
-            raise LogRefused(f"{data_dir} has no log in SQLite or in the controller's own etcd")
+            raise LogRequestRejected(
+                f"{data_dir} has no log in SQLite or in the controller's own etcd"
+            )
         case several:
-            raise LogRefused(
+            raise LogRequestRejected(
                 f"{data_dir} has {' and '.join(several)}: move the one that is not in use away"
             )
 
@@ -74,16 +76,16 @@ def _source_in(data_dir: Path) -> str:
 async def _copy(
     config: ControllerConfig, name: str, target: EtcdLog, progress: Callable[[int], None]
 ) -> MovedLog:
-    """Raises `LogRefused` unless the local log is the one that this replica has served last."""
-    data_dir, kind = config.controller.data_dir, "sqlite" if name == SQLITE else "etcd"
+    """Raises `LogRequestRejected` unless the local log is the one that this replica has served last."""
+    data_dir, kind = config.controller.data_dir, "sqlite" if name == SQLITE_FILE else "etcd"
     local = dataclasses.replace(config.log, kind=kind, endpoints=(), member_address="")
     async with open_store(dataclasses.replace(config, log=local)) as source:
         if not await source.exists():
-            raise LogRefused(f"{data_dir / name} has no log; was log.prefix changed?")
+            raise LogRequestRejected(f"{data_dir / name} has no log; was log.prefix changed?")
         await source.open(bytes(16))
         witness = await asyncio.to_thread(witness_in(data_dir).load)
         if witness is not None and await _continuity(witness, source) is not Continuity.SAME:
-            raise LogRefused(
+            raise LogRequestRejected(
                 f"{data_dir / name} is not the log that this replica has served last, or is an older copy of it. If "
                 "that is intended, start the controller on it once"
             )
@@ -112,11 +114,11 @@ async def _continuity(witness: Witness, source: StoredLog) -> Continuity:
 
 
 async def _publish(moved: MovedLog, target: EtcdLog, prefix: str) -> None:
-    """Raises `LogRefused` if the target has neither the copy nor a log that continues it."""
+    """Raises `LogRequestRejected` if the target has neither the copy nor a log that continues it."""
     start, head = moved.heads
     exists = await target.exists()
     if (target.identity, prefix) != (moved.target_identity, moved.prefix):
-        raise LogRefused(
+        raise LogRequestRejected(
             f"the log has moved to {moved.prefix} in the etcd cluster {moved.target_identity} already, and [log] "
             "names another place. Only a backup takes it from there"
         )
@@ -125,7 +127,7 @@ async def _publish(moved: MovedLog, target: EtcdLog, prefix: str) -> None:
     else:
         is_there = await target.importer.publish(moved.source_identity, start, head)
     if not is_there:
-        raise LogRefused(
+        raise LogRequestRejected(
             f"the log has moved to {prefix} in etcd, but is not there any more. What was written since is not in the "
             "old store: restore a backup"
         )

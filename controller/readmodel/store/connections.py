@@ -12,7 +12,7 @@ import os
 import sqlite3
 from pathlib import Path
 
-from controller.eventlog.disk import closed_on_error, is_refusal, open_to_read
+from controller.eventlog.disk import close_on_error, is_unwritable_error, open_read_only
 
 
 class StoreError(Exception):
@@ -104,14 +104,14 @@ class Connections:
         try:
             self.open_to_write()
         except sqlite3.OperationalError as error:
-            if not is_refusal(error, self._path.parent):
+            if not is_unwritable_error(error, self._path.parent):
                 raise
-            self._writer = self._reader = open_to_read(self._path)
+            self._writer = self._reader = open_read_only(self._path)
             self._is_read_only = True
 
     def open_to_write(self) -> None:
         """Opens the file for writing; creates it if it is missing. Raises `sqlite3.Error` if that is impossible."""
-        with closed_on_error(self._connection(self._path)) as writer:
+        with close_on_error(self._connection(self._path)) as writer:
             writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
             reader = self._connection(self._path)
         replaced = self._reader
@@ -140,7 +140,7 @@ class Connections:
         connection = sqlite3.connect(
             where, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
-        with closed_on_error(connection):
+        with close_on_error(connection):
             for pragma in (
                 f"page_size = {PAGE_BYTES}",
                 "journal_mode = WAL",

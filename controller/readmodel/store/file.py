@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import zstandard
 
-from controller.eventlog.disk import is_refusal
+from controller.eventlog.disk import is_unwritable_error
 from controller.fleet.node_flags import flags_of
 from controller.fleet.twin.history import Transitions, newest
 from controller.readmodel.store.connections import Connections
@@ -229,7 +229,7 @@ class StoreFile:
             self.discard()
             self._create(provenance, self._connections.open_to_write)
         except (OSError, sqlite3.OperationalError) as error:
-            if not is_refusal(error, self.path.parent):
+            if not is_unwritable_error(error, self.path.parent):
                 raise
             self._connections.close()
             self._create(provenance, self._connections.open_in_memory)

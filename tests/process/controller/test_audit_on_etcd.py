@@ -2,9 +2,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd, put
-from controller.eventlog.etcd_layout import Layout
+from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.etcd_log import EtcdLog
 from controller.fleet.audit.entries import write_audit
 from souverix.v1 import audit_pb2, stream_pb2
@@ -21,7 +21,7 @@ async def test_a_byte_changed_in_etcd_is_found(
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
-    access = Access(endpoints=[etcd.endpoint])
+    access = EtcdAccess(endpoints=[etcd.endpoint])
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root(lambda: EtcdLog(access, PREFIX))
         record = audit_pb2.AuditRecord(principal="user:alice", message="nothing to see here")
@@ -29,7 +29,7 @@ async def test_a_byte_changed_in_etcd_is_found(
             await top.submit(lambda p: write_audit(p, record, domain="global"))
         client = Etcd(access)
         await client.open()
-        key = Layout(PREFIX).commit(top.state.next_offset - 3)
+        key = KeyLayout(PREFIX).commit(top.state.next_offset - 3)
         stored = (await client.range(key)).kvs[0].value
         await client.txn([], [put(key, stored.replace(b"to see", b"to sEe"))], [])
         await client.close()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.eventlog.errors import LogRefused
+from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.program import find_etcd
 from tools import install
 
@@ -35,7 +35,7 @@ def test_the_installer_and_the_controller_accept_the_same_versions(
     install_etcd(tmp_path, etcd=f"echo etcd Version: {version}")
 
     assert (tmp_path / ".tools/bin/etcd").exists() == supported
-    with contextlib.nullcontext() if supported else pytest.raises(LogRefused):
+    with contextlib.nullcontext() if supported else pytest.raises(LogRequestRejected):
         find_etcd(str(tmp_path / "etcd"))
 
 

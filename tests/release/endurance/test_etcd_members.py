@@ -18,7 +18,7 @@ import pytest
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.internal.v1 import event_pb2
 from tests.etcd_process import EtcdProcess
@@ -171,7 +171,7 @@ def check_refusals(load: PolicyLoad) -> None:
 
 async def count_written(cluster: Cluster, federation: LocalFederation) -> Counter[str]:
     """Returns how often the log has a policy, by the id of the request that wrote it."""
-    access = Access([member.endpoint for member in cluster.members])
+    access = EtcdAccess([member.endpoint for member in cluster.members])
     log = EtcdLog(access, federation.log_prefix(DOMAIN))
     try:
         await log.open(NONCE)

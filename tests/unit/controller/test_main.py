@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from controller import app
 from controller.config.sections import ControllerConfig
 from controller.diagnosis.commands import check_command
-from controller.eventlog.errors import LogRefused
+from controller.eventlog.errors import LogRequestRejected
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from tests.unit.controller.genesis_files import invoke
 from tests.unit.controller.genesis_files import made as made
@@ -52,7 +52,11 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
 @pytest.mark.parametrize(
     ("error", "text", "code"),
     [
-        (LogRefused("the log is of another version"), "the event log: the log is of another", 1),
+        (
+            LogRequestRejected("the log is of another version"),
+            "the event log: the log is of another",
+            1,
+        ),
         (OSError(28, "No space left on device"), "No space left", EXIT_NOT_NOW),
     ],
 )

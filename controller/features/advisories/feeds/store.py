@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import zstandard
 
-from controller.eventlog.disk import closed_on_error
+from controller.eventlog.disk import close_on_error
 from controller.features.advisories.feeds.states import feed_of
 from controller.features.advisories.osv.records import Advisory, read_advisory
 from souverix.internal.v1.feeds_pb2 import FeedState, PackedAdvisory
@@ -219,7 +219,7 @@ class FeedStore:
     def _begin(self, statement: str) -> sqlite3.Connection:
         with self._reading:
             self._opened()
-        with closed_on_error(sqlite3.connect(self.path)) as db:
+        with close_on_error(sqlite3.connect(self.path)) as db:
             db.execute("PRAGMA synchronous = FULL")
             db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
             db.execute(
@@ -244,7 +244,7 @@ class FeedStore:
         return self._db
 
     def _open(self) -> sqlite3.Connection:
-        with closed_on_error(sqlite3.connect(self.path, check_same_thread=False)) as db:
+        with close_on_error(sqlite3.connect(self.path, check_same_thread=False)) as db:
             if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
                 db.executescript(_TABLES)
                 db.execute("INSERT INTO origin VALUES (?)", (secrets.token_hex(8),))

@@ -7,8 +7,8 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from controller.eventlog.disk import space_at
-from controller.eventlog.port import Space
+from controller.eventlog.disk import get_disk_space
+from controller.eventlog.port import StoreUsage
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
@@ -58,13 +58,13 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
             context.controller, context.domain, store, assumed_gib, context.now_ms
         )
     with contextlib.suppress(OSError):
-        space = space_at(context.replica.config.controller.data_dir)
+        space = get_disk_space(context.replica.config.controller.data_dir)
         disk = DiskSignal(space.free_bytes, space.total_bytes, space.refusal(), *log)
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
 
 
 def check_quota(
-    controller: str, domain: str, store: Space, assumed_gib: float, now_ms: int
+    controller: str, domain: str, store: StoreUsage, assumed_gib: float, now_ms: int
 ) -> Iterator[Condition]:
     """Yields a warning while etcd still accepts writes, but is close to its quota, or else to `assumed_gib`."""
     quota_bytes = assumed_gib * 1024**3 if store.is_quota_unknown else store.quota_bytes

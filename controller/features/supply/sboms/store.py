@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.eventlog.disk import closed_on_error, refusal_at
+from controller.eventlog.disk import close_on_error, disk_unwritable_reason
 from controller.features.supply.sboms.distributions import is_release
 from controller.features.supply.sboms.purls import Package, pypi_name
 from controller.features.supply.sboms.question import Question
@@ -319,9 +319,9 @@ class SbomStore:
         """Opens the file. Replaces it by an empty one if it is unreadable or has another version. If the disk accepts
         no writes, the index is in memory until the next start.
         """
-        if refusal_at(self._path.parent):
+        if disk_unwritable_reason(self._path.parent):
             return self._create(":memory:")
-        with suppress(sqlite3.DatabaseError), closed_on_error(self._connect(self._path)) as db:
+        with suppress(sqlite3.DatabaseError), close_on_error(self._connect(self._path)) as db:
             if db.execute("PRAGMA user_version").fetchone()[0] == LAYOUT:
                 db.execute("SELECT count(*) FROM package").fetchone()
                 return db
@@ -333,12 +333,12 @@ class SbomStore:
         return self._create(":memory:")
 
     def _create(self, where: Path | str) -> sqlite3.Connection:
-        with closed_on_error(self._connect(where)) as db:
+        with close_on_error(self._connect(where)) as db:
             db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
         return db
 
     def _connect(self, where: Path | str) -> sqlite3.Connection:
-        with closed_on_error(sqlite3.connect(where, check_same_thread=False)) as db:
+        with close_on_error(sqlite3.connect(where, check_same_thread=False)) as db:
             # After a power failure, a cache may lose its last batch, but it must not be corrupt.
             db.execute("PRAGMA journal_mode = WAL")
             db.execute("PRAGMA synchronous = NORMAL")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from controller.app import FEATURES
-from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1 import replica_pb2
 from tests.etcd_process import EtcdProcess
@@ -25,7 +25,7 @@ async def test_each_write_of_replicas_has_a_complete_entry(
     async with federation_in(tmp_path) as federation:
         federation.features = FEATURES
         top = await federation.start_root(
-            lambda: EtcdLog(Access(endpoints=[etcd.endpoint]), "/audit")
+            lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit")
         )
         await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
         check = Auditor(top.stub)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from controller.eventlog.disk import FULL_BYTES, DiskSpace, space_at
+from controller.eventlog.disk import MIN_FREE_DISK_BYTES, DiskSpace, get_disk_space
 
 
 @pytest.mark.parametrize(
     ("disk", "words"),
     [
-        (DiskSpace(FULL_BYTES, FULL_BYTES, False), ""),
-        (DiskSpace(FULL_BYTES - 1, FULL_BYTES, False), "make room"),
-        (DiskSpace(FULL_BYTES, FULL_BYTES, True), "mount it for writing"),
+        (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, False), ""),
+        (DiskSpace(MIN_FREE_DISK_BYTES - 1, MIN_FREE_DISK_BYTES, False), "make room"),
+        (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, True), "mount it for writing"),
     ],
 )
 def test_a_refusal_names_the_next_step(disk: DiskSpace, words: str) -> None:
@@ -23,5 +23,5 @@ def test_a_refusal_names_the_next_step(disk: DiskSpace, words: str) -> None:
 
 
 def test_the_room_of_a_directory_is_that_of_its_disk(tmp_path: Path) -> None:
-    disk = space_at(tmp_path)
+    disk = get_disk_space(tmp_path)
     assert 0 < disk.free_bytes <= disk.total_bytes

@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.eventlog.encoding import (
-    Chain,
+    ChainVerifier,
     decode_head,
     encode_commit,
     encode_head,
-    hash_before_in,
+    extract_previous_hash,
 )
-from controller.eventlog.errors import LogCorrupt, LogRefused
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected
 from controller.eventlog.port import EMPTY_HASH, HASH_BYTES, NONCE_BYTES, Head
 
 NONCE = bytes(range(NONCE_BYTES))
@@ -38,7 +38,7 @@ def test_an_unreadable_head_is_refused(stored: bytes) -> None:
 
 
 def test_the_head_of_a_pre_release_log_is_refused() -> None:
-    with pytest.raises(LogRefused, match=r"pre-release build.*another log\.prefix"):
+    with pytest.raises(LogRequestRejected, match=r"pre-release build.*another log\.prefix"):
         decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:])
 
 
@@ -50,13 +50,13 @@ def test_a_chain_is_verified_from_any_offset_on(commits: list[bytes], first: int
         stored.append(encode_commit(head.hash, commit))
         head = head.after(commit)
         assert hashlib.sha256(stored[-1]).digest() == head.hash
-    chain = Chain(first)
+    chain = ChainVerifier(first)
     taken = [chain.take(offset, stored[offset]) for offset in range(first, len(commits))]
     assert taken == list(enumerate(commits))[first:]
 
 
 def test_a_commit_that_follows_another_past_is_refused() -> None:
-    chain = Chain(0)
+    chain = ChainVerifier(0)
     chain.take(0, encode_commit(EMPTY_HASH, b"one"))
     with pytest.raises(LogCorrupt, match="chain breaks at commit 1"):
         chain.take(1, encode_commit(EMPTY_HASH, b"two"))
@@ -64,14 +64,14 @@ def test_a_commit_that_follows_another_past_is_refused() -> None:
 
 def test_a_gap_is_refused() -> None:
     with pytest.raises(LogCorrupt, match="commit 3 is missing: found 4"):
-        Chain(3).take(4, encode_commit(EMPTY_HASH, b"one"))
+        ChainVerifier(3).take(4, encode_commit(EMPTY_HASH, b"one"))
 
 
 def test_a_truncated_commit_is_refused() -> None:
     with pytest.raises(LogCorrupt, match="commit 0 is unreadable"):
-        Chain(0).take(0, b"short")
+        ChainVerifier(0).take(0, b"short")
 
 
 def test_the_hash_before_a_commit_stands_with_it() -> None:
     before = hashlib.sha256(b"past").digest()
-    assert hash_before_in(encode_commit(before, b"one")) == before
+    assert extract_previous_hash(encode_commit(before, b"one")) == before

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.eventlog.errors import LogCorrupt, LogRefused, LogUnavailable
-from controller.eventlog.etcd.errors import AccessRefused, EtcdUnavailable
-from controller.eventlog.etcd_layout import Layout, as_log_errors
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected, LogUnavailable
+from controller.eventlog.etcd.errors import AccessDenied, EtcdUnavailable
+from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 
-LAYOUT = Layout("/souverix/global")
+LAYOUT = KeyLayout("/souverix/global")
 
 
 @given(st.integers(0, 2**62), st.integers(0, 2**62))
@@ -28,7 +28,7 @@ def test_a_foreign_key_among_the_commits_is_named(name: bytes) -> None:
 
 
 def test_refusals_and_outages_are_told_apart() -> None:
-    with pytest.raises(LogRefused), as_log_errors():
-        raise AccessRefused("no")
+    with pytest.raises(LogRequestRejected), as_log_errors():
+        raise AccessDenied("no")
     with pytest.raises(LogUnavailable), as_log_errors():
         raise EtcdUnavailable("nobody there")

@@ -16,7 +16,7 @@ from controller.eventlog import sqlite_file, sqlite_log
 from controller.eventlog.errors import (
     Fenced,
     LogCorrupt,
-    LogRefused,
+    LogRequestRejected,
     LogUnavailable,
     OutcomeUnknown,
 )
@@ -62,7 +62,7 @@ async def test_a_file_of_another_format_is_refused(tmp_path: Path) -> None:
         connection.execute("PRAGMA user_version = 99")
     connection.close()
     log = SqliteLog(tmp_path / "log.db", "uuid")
-    with pytest.raises(LogRefused, match="has format 99"):
+    with pytest.raises(LogRequestRejected, match="has format 99"):
         await log.open(NONCE)
     await log.close()
 
@@ -167,7 +167,7 @@ async def test_an_election_that_could_not_be_written_down_is_by_the_first_commit
 
 async def test_a_path_that_cannot_be_a_database_is_told_so(tmp_path: Path) -> None:
     log = SqliteLog(tmp_path, "uuid")
-    with pytest.raises(LogRefused, match="owner and permissions"):
+    with pytest.raises(LogRequestRejected, match="owner and permissions"):
         await log.open(NONCE)
     await log.close()
 

@@ -14,7 +14,7 @@ from controller.eventlog.errors import (
     Fenced,
     HeadMoved,
     LogError,
-    LogRefused,
+    LogRequestRejected,
     LogUnavailable,
     OutcomeUnknown,
 )
@@ -303,7 +303,9 @@ async def test_unknown_outcome_is_told_as_such_and_ends_the_journal(
     assert len(stored) == (1 if stands is Stands.WRITTEN else 0)
 
 
-@pytest.mark.parametrize("error", [Fenced("newer leader"), HeadMoved("moved"), LogRefused("no")])
+@pytest.mark.parametrize(
+    "error", [Fenced("newer leader"), HeadMoved("moved"), LogRequestRejected("no")]
+)
 async def test_append_that_was_surely_refused_is_no_unknown_outcome(
     bench: Bench, error: LogError
 ) -> None:

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.archive.segment import segment_of
+from controller.eventlog.archive.segment import build_segment
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH
 
 NONCE = bytes(range(16))
 COMMITS = [(0, b"one"), (1, b"two")]
-SEGMENT = segment_of(NONCE, EMPTY_HASH, COMMITS)
+SEGMENT = build_segment(NONCE, EMPTY_HASH, COMMITS)
 
 
 def test_a_directory_that_is_not_there_holds_nothing_and_is_made_on_demand(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_a_directory_that_is_not_there_holds_nothing_and_is_made_on_demand(tmp_p
 def test_segments_of_other_logs_and_other_files_are_left_out(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path)
     directory.write(SEGMENT, COMMITS)
-    directory.write(segment_of(bytes(16), EMPTY_HASH, COMMITS[:1]), COMMITS[:1])
+    directory.write(build_segment(bytes(16), EMPTY_HASH, COMMITS[:1]), COMMITS[:1])
     (tmp_path / "notes.txt").write_text("mine")
     (tmp_path / "half.segment").write_bytes(b"SVX")
     (tmp_path / "renamed.segment").write_bytes(directory.file_of(SEGMENT).read_bytes())

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from controller.eventlog.archive.segment import (
     HEADER_BYTES,
+    build_segment,
     decode_header,
     decode_segment,
     encode_segment,
-    segment_of,
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt, hash_after
@@ -22,7 +22,7 @@ BEFORE = bytes(range(32))
 
 
 def encoded(commits: list[CommitAt]) -> bytes:
-    return encode_segment(segment_of(NONCE, BEFORE, commits), commits)
+    return encode_segment(build_segment(NONCE, BEFORE, commits), commits)
 
 
 @given(
@@ -33,7 +33,7 @@ def encoded(commits: list[CommitAt]) -> bytes:
 def test_what_was_written_is_read(bodies: list[bytes], first: int, max_bytes: int) -> None:
     commits = [(first + number, body) for number, body in enumerate(bodies)]
     content = decode_segment(encoded(commits))
-    assert content.segment == segment_of(NONCE, BEFORE, commits)
+    assert content.segment == build_segment(NONCE, BEFORE, commits)
     assert (content.segment.first, content.segment.end) == (first, first + len(bodies))
     running = BEFORE
     for at, body in enumerate(bodies):
@@ -58,7 +58,7 @@ def test_no_change_of_a_single_byte_goes_unnoticed(data: st.DataObject) -> None:
     except LogCorrupt:
         return
     # What the chain does not cover is the log's nonce and the offset: these are in the file's name, too.
-    assert content.segment != segment_of(NONCE, BEFORE, commits)
+    assert content.segment != build_segment(NONCE, BEFORE, commits)
 
 
 @pytest.mark.parametrize("kept", [0, 5, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 9, -1])

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from controller.eventlog.etcd import lease as under_test
-from controller.eventlog.etcd.connection import Connection
+from controller.eventlog.etcd.connection import EtcdConnection
 from controller.eventlog.etcd.lease import Lease
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
@@ -78,7 +78,7 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
     """A lease that is valid until a time, unless a ping prolongs it."""
     async with grpc.aio.insecure_channel(etcd.address) as channel:
         member = SimpleNamespace(address=etcd.address, lease=rpc.LeaseStub(channel))
-        connection = Mock(spec=Connection, metadata=(), member=AsyncMock(return_value=member))
+        connection = Mock(spec=EtcdConnection, metadata=(), member=AsyncMock(return_value=member))
         lease = Lease(connection, 7, ttl_s, until_s - ttl_s)  # type: ignore[arg-type]
         lease.keep_alive()
         yield lease
@@ -86,7 +86,7 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
 
 
 async def test_validity_counts_from_when_the_grant_was_asked_for(etcd: Etcd) -> None:
-    lease = Lease(Mock(spec=Connection), 7, int(TTL_S), sent_s=10.0)
+    lease = Lease(Mock(spec=EtcdConnection), 7, int(TTL_S), sent_s=10.0)
     etcd.now_s = 109.0
     assert lease.valid
     etcd.now_s = 110.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.eventlog.port import Space
+from controller.eventlog.port import StoreUsage
 from controller.features.attention.probes.storage import (
     DISK_FULL,
     DiskSignal,
@@ -40,22 +40,26 @@ def test_disk_with_room_is_not_told_of(disk: DiskSignal) -> None:
 
 
 def test_etcd_quota_warning_counts_free_pages() -> None:
-    [found] = check_quota("zone-control", "zone", Space(7 * GIB, 6 * GIB, "", 8 * GIB), 2, 7)
+    [found] = check_quota("zone-control", "zone", StoreUsage(7 * GIB, 6 * GIB, "", 8 * GIB), 2, 7)
     assert (found.kind, found.severity) == (DISK_FULL, Severity.HIGH)
     assert "80 % of the quota" in found.message
 
 
 @pytest.mark.parametrize(
     "store",
-    [Space(6 * GIB, 0, "", 8 * GIB), Space(7 * GIB, 0), Space(8 * GIB, 0, "full", 8 * GIB)],
+    [
+        StoreUsage(6 * GIB, 0, "", 8 * GIB),
+        StoreUsage(7 * GIB, 0),
+        StoreUsage(8 * GIB, 0, "full", 8 * GIB),
+    ],
     ids=["enough space", "no quota", "already reported as full"],
 )
-def test_no_etcd_quota_warning(store: Space) -> None:
+def test_no_etcd_quota_warning(store: StoreUsage) -> None:
     assert not list(check_quota("zone-control", "zone", store, 2, 7))
 
 
 def test_an_unreported_quota_is_assumed() -> None:
-    store = Space(int(1.7 * GIB), 0, is_quota_unknown=True)
+    store = StoreUsage(int(1.7 * GIB), 0, is_quota_unknown=True)
     [found] = check_quota("zone-control", "zone", store, 2.0, 7)
     assert "80 % of an assumed quota of 2 GiB (set log.assumed_quota_gib" in found.message
     assert not list(check_quota("zone-control", "zone", store, 8.0, 7))

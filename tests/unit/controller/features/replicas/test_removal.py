@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from controller.errors.exceptions import WriteOutcomeUnknown
-from controller.eventlog.etcd.errors import EtcdRefused, EtcdUnavailable, OutcomeUnknown
-from controller.eventlog.etcd_layout import Layout
+from controller.eventlog.etcd.errors import EtcdRequestRejected, EtcdUnavailable, OutcomeUnknown
+from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.features.replicas.api import ReplicaMethods
 from federation.errors import WrongState
@@ -19,7 +19,7 @@ from souverix.v1.replica_pb2 import DeleteReplicaRequest, Replica
 @pytest.mark.parametrize(
     ("member_error", "record_error", "expected"),
     [
-        (EtcdRefused("no quorum would remain"), None, WrongState),
+        (EtcdRequestRejected("no quorum would remain"), None, WrongState),
         (OutcomeUnknown("no answer"), None, WriteOutcomeUnknown),
         (None, EtcdUnavailable("no member answers"), WriteOutcomeUnknown),
     ],
@@ -32,7 +32,7 @@ async def test_failed_removal(
     members = MemberListResponse(members=[Member(ID=2, peerURLs=["https://r2:2380"])])
     etcd.call.side_effect = [members, member_error]
     etcd.txn.side_effect = record_error
-    directory.etcd = EtcdReplicas(etcd, Layout("/souverix"))
+    directory.etcd = EtcdReplicas(etcd, KeyLayout("/souverix"))
     directory.read.return_value = {"r2": Replica(id="r2", member_address="r2:2380")}
     leader.journal.return_value = AsyncMock()
     methods = ReplicaMethods(leader, directory, Mock(), Mock())
