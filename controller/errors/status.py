@@ -26,7 +26,7 @@ from controller.errors.exceptions import (
     WriteOutcomeUnknown,
 )
 from controller.eventlog.errors import CommitTooLarge, LogCorrupt, LogError
-from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
+from controller.fleet.enrollment.errors import CertificateRequestRejected, EnrollmentRejected
 from federation import errors as core
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.payloads.errors import PayloadError
@@ -52,8 +52,8 @@ Code = grpc.StatusCode
 
 _CORE: tuple[tuple[type[core.FederationError], grpc.StatusCode], ...] = (
     (AccessDenied, Code.PERMISSION_DENIED),
-    (RequestRefused, Code.INVALID_ARGUMENT),
-    (EnrollmentRefused, Code.PERMISSION_DENIED),
+    (CertificateRequestRejected, Code.INVALID_ARGUMENT),
+    (EnrollmentRejected, Code.PERMISSION_DENIED),
     (core.InvalidWrite, Code.INVALID_ARGUMENT),
     (core.NotFound, Code.NOT_FOUND),
     (core.AlreadyExists, Code.ALREADY_EXISTS),

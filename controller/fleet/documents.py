@@ -1,4 +1,4 @@
-"""Merges configuration documents by key, as JSON merge patches (RFC 7386). A list is one value."""
+"""Merges configuration documents as JSON merge patches (RFC 7386). Lists are replaced, not merged."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 from google.protobuf.struct_pb2 import NULL_VALUE, Struct, Value
 
-#: The keys from a document's root to a value. Empty: the whole document.
+#: The path from a document's root to a value. The empty path is the whole document.
 Keys = tuple[str, ...]
 
 _NULL = Value(null_value=NULL_VALUE)
 
 
 def merge(document: Struct, patch: Struct) -> None:
-    """Applies a patch to a document."""
+    """Applies a merge patch to `document` in place."""
     for key, value in patch.fields.items():
         if value.HasField("struct_value"):
             inner = document.fields[key].struct_value
@@ -25,38 +25,42 @@ def merge(document: Struct, patch: Struct) -> None:
             del document.fields[key]
 
 
-def leaves(document: Struct, above: Keys = ()) -> Iterator[Keys]:
-    """Yields the keys of all values that are no objects, nulls included, and of objects without keys."""
+def leaf_paths(document: Struct, prefix: Keys = ()) -> Iterator[Keys]:
+    """Yields the path of every leaf value, including nulls and empty objects."""
     for key, value in document.fields.items():
         if value.struct_value.fields:
-            yield from leaves(value.struct_value, (*above, key))
+            yield from leaf_paths(value.struct_value, (*prefix, key))
         else:
-            yield *above, key
+            yield *prefix, key
 
 
-def changes(old: Struct, new: Struct, above: Keys = ()) -> Iterator[Keys]:
-    """Yields the topmost keys that `new` adds, or gives another value."""
+def changed_paths(old: Struct, new: Struct, above: Keys = ()) -> Iterator[Keys]:
+    """Yields the shortest paths at which `new` adds or changes a value."""
     for key, value in new.fields.items():
-        before = old.fields.get(key)
-        if before is not None and all(each.HasField("struct_value") for each in (before, value)):
-            yield from changes(before.struct_value, value.struct_value, (*above, key))
-        elif before is None or before != value:
+        old_value = old.fields.get(key)
+        if old_value is not None and all(
+            side.HasField("struct_value") for side in (old_value, value)
+        ):
+            yield from changed_paths(old_value.struct_value, value.struct_value, (*above, key))
+        elif old_value is None or old_value != value:
             yield *above, key
 
 
 def value_at(document: Struct, keys: Keys) -> Value:
-    """Returns the value under some keys; null if there is none."""
+    """Returns the value at a path, or a null value if the path does not exist."""
     reached, value = _descend(document, keys)
     return value if value is not None and reached == keys else _NULL
 
 
 def is_within(keys: Keys, outer: Keys) -> bool:
-    """Tells whether some keys are `outer`, or lead to a value inside of it."""
+    """Returns whether the path `keys` equals `outer` or is nested inside it."""
     return keys[: len(outer)] == outer
 
 
 def _descend(document: Struct, keys: Keys) -> tuple[Keys, Value | None]:
-    """Follows keys as far as there are objects. Returns those followed, and their value if there is one."""
+    """Follows `keys` until it reaches a missing or non-object value. Returns the path followed and the value there, if
+    any.
+    """
     value = None
     for depth, key in enumerate(keys, 1):
         value = document.fields.get(key)

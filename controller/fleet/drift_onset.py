@@ -1,4 +1,4 @@
-"""Finds what a node's drift goes back to. Times are milliseconds since the epoch."""
+"""Determines when the declarations behind a node's drift took effect. Times are in milliseconds since the epoch."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from controller.fleet.twin.drift import NodeDrift
 from souverix.v1 import drift_pb2
 
 
-class Onset(NamedTuple):
-    """The declarations that decide the differing fields. Others do not affect the drift."""
+class DriftOnset(NamedTuple):
+    """Timing information about the declarations that set a node's drifting fields."""
 
-    #: When the last of the policies among them was written, or a measured date left its limit. None: there is none.
+    #: The latest time at which one of the policies took effect or a measured date crossed its limit, if any.
     policies_ms: int | None
-    #: Whether one of them takes effect per node: the node's override, or a staged policy.
+    #: Whether any of the declarations takes effect per node, as an override or a staged policy does.
     is_own: bool
 
 
-def onset_of(drift: NodeDrift) -> Onset:
-    """Returns what the assigned differences of a node go back to."""
-    node, outside = drift.node, values_outside(drift)
+def find_drift_onset(drift: NodeDrift) -> DriftOnset:
+    """Returns the onset of the differences between a node's actual and assigned state."""
+    node, violations = drift.node, limit_violations(drift)
     sources = set[str]().union(
         *sources_of_differences(node.effective, drift.assigned_objects).values()
     )
-    times_ms = [each.time_ms for each in node.effective.policies if each.name in sources]
+    times_ms = [policy.time_ms for policy in node.effective.policies if policy.name in sources]
     # Limits are not part of a revision. They apply as soon as the policy is written.
-    limiting = {each.policy for each in outside}
+    limit_policies = {violation.policy for violation in violations}
     times_ms += [
         effective_ms(node.facts, policy.key, write)
         for policy in node.desired.policies
-        if policy.name in limiting and (write := node.facts.winner(policy.key)) is not None
+        if policy.name in limit_policies and (write := node.facts.winner(policy.key)) is not None
     ]
-    times_ms += [each.since_time.ToMilliseconds() for each in outside]
-    is_own = not sources.isdisjoint((node.subject, *node.assignments.staged))
-    return Onset(max(times_ms, default=None), is_own)
+    times_ms += [violation.since_time.ToMilliseconds() for violation in violations]
+    is_per_node = not sources.isdisjoint((node.subject, *node.assignments.staged))
+    return DriftOnset(max(times_ms, default=None), is_per_node)
 
 
 def step_times_ms(record: Assignment) -> list[int]:
@@ -46,6 +46,6 @@ def step_times_ms(record: Assignment) -> list[int]:
     return [step.start_time.ToMilliseconds() for step in record.steps if not step.command_id]
 
 
-def values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
-    """Returns the measured values that are outside of their limits."""
-    return [each.detail for each in drift.objects if isinstance(each.detail, drift_pb2.ValueDrift)]
+def limit_violations(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
+    """Returns the measured values that violate their limits."""
+    return [item.detail for item in drift.objects if isinstance(item.detail, drift_pb2.ValueDrift)]

@@ -1,6 +1,6 @@
-"""Waivers: differences of a node that an operator accepts, for a reason and until a given time.
+"""Drift waivers, with which an operator accepts a specific difference on a node for a limited time.
 
-This module checks new waivers and decides which differences a waiver covers. Drift itself is computed in `drift.py`.
+This module validates new waivers and decides which differences they cover. Drift is computed in `twin/drift.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2
 
-#: Parts of the field names that waivers use, as in "components.sip.configuration.stir.mode" or "measured.sip.peers".
+#: Segments of the field paths in waivers, as in "components.sip.configuration.stir.mode" or "measured.sip.peers".
 VERSION_FIELD = "target_version"
 POLICY_FIELD = "policy_version"
 CONFIGURATION_FIELD = "configuration"
@@ -27,17 +27,17 @@ MEASURED_FIELD = "measured"
 COMPONENTS_FIELD = "components"
 UPDATER_FIELD = "updater"
 
-#: Most waivers of one node. If more differences are acceptable, the desired state should be changed instead.
+#: Maximum number of waivers per node. Beyond this, the desired state should be changed instead.
 MAX_WAIVERS = 64
 
-#: Longest duration of a waiver. A difference that is accepted for longer belongs in the desired state.
+#: Maximum waiver duration. A difference that is acceptable for longer belongs in the desired state.
 MAX_WAIVER_DAYS = 366
 
 _DAY_MS = 24 * 3600 * 1000
 
 
 class Waivers:
-    """The waivers of one node that are in force at a given time."""
+    """A node's active waivers at a given time."""
 
     def __init__(self, drift_waivers: facts_pb2.DriftWaivers | None, now_ms: int) -> None:
         self._active = [
@@ -59,35 +59,47 @@ class Waivers:
         return None
 
     def next_end_ms(self) -> int:
-        """Returns when the next waiver ends, in milliseconds since the epoch; `sys.maxsize` if there is none."""
+        """Returns the earliest expiry in milliseconds since the epoch, or `sys.maxsize` if there are no waivers."""
         if not self._active:
             return sys.maxsize
         return min(waiver.expire_time.ToMilliseconds() for waiver in self._active)
 
     def active(self) -> list[drift_pb2.DriftWaiver]:
-        """Returns all waivers that are in force."""
+        """Returns all active waivers."""
         return list(self._active)
 
 
 def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) -> None:
-    """Checks a new waiver. Raises `InvalidWrite`."""
+    """Validates a new waiver.
+
+    Args:
+        field: The dotted path of the field to waive.
+        reason: The operator's justification, which is required.
+        expire_ms: The expiry in milliseconds since the epoch, or None if the request omitted it.
+        now_ms: The current time.
+
+    Raises:
+        InvalidWrite: If the field cannot drift, or the reason or expiry is missing or invalid.
+    """
     if field != POLICY_FIELD and field.partition(".")[0] not in (MEASURED_FIELD, COMPONENTS_FIELD):
         raise InvalidWrite(
-            f"field {field[:80]!r} cannot drift; use components.NAME.target_version, "
+            f"cannot waive field {field[:80]!r}: expected components.NAME.target_version, "
             "components.NAME.configuration.KEY, measured.NAME.VALUE or policy_version",
             field="field",
         )
     if not reason:
-        raise InvalidWrite("reason is required: say why this drift is accepted", field="reason")
+        raise InvalidWrite(
+            "reason is required: explain why this drift is acceptable", field="reason"
+        )
     if expire_ms is None:
         raise InvalidWrite(
-            "expire_time is required: no drift is accepted for good", field="expire_time"
+            "expire_time is required: waivers cannot be permanent", field="expire_time"
         )
     if expire_ms <= now_ms:
-        raise InvalidWrite("expire_time has passed already", field="expire_time")
+        raise InvalidWrite("expire_time is in the past", field="expire_time")
     if expire_ms > now_ms + MAX_WAIVER_DAYS * _DAY_MS:
         raise InvalidWrite(
-            f"expire_time is more than {MAX_WAIVER_DAYS} days ahead; change the desired state instead",
+            f"expire_time is more than {MAX_WAIVER_DAYS} days in the future; change the desired state instead",
             field="expire_time",
         )
 
@@ -98,51 +110,59 @@ def with_waiver(
     actual_values: Mapping[str, Leaf],
     now_ms: int,
 ) -> facts_pb2.DriftWaivers:
-    """Returns the waivers with `waiver` added. It replaces an earlier waiver of the same field. Expired waivers are
-    removed.
+    """Returns a node's waivers with `waiver` added and expired waivers removed.
 
-    `actual_values` holds the actual values of all fields that differ now, also of those that are already waived. The
-    new waiver accepts the present value of its field, unless it accepts any value. Raises `WrongState` if the field
-    does not differ, or if there are too many waivers.
+    Args:
+        drift_waivers: The node's stored waivers, if any.
+        waiver: The new waiver, which replaces any waiver for the same field. Unless `any_value` is set, it accepts only
+            the field's current value.
+        actual_values: The actual value of every drifting field, including fields that are already waived.
+        now_ms: The current time, in milliseconds since the epoch.
+
+    Raises:
+        WrongState: If the field has not drifted, or the node has too many waivers.
     """
     others = [
-        each for each in Waivers(drift_waivers, now_ms).active() if each.field != waiver.field
+        existing
+        for existing in Waivers(drift_waivers, now_ms).active()
+        if existing.field != waiver.field
     ]
     if len(others) >= MAX_WAIVERS:
         raise WrongState(
-            f"the node has {MAX_WAIVERS} waivers; revoke one, or change what is desired of it"
+            f"the node has too many waivers (limit {MAX_WAIVERS}); revoke a waiver or change the "
+            "node's desired state"
         )
-    accepted = drift_pb2.DriftWaiver()
-    accepted.CopyFrom(waiver)
-    accepted.time.CopyFrom(timestamp(now_ms))
+    new_waiver = drift_pb2.DriftWaiver()
+    new_waiver.CopyFrom(waiver)
+    new_waiver.time.CopyFrom(timestamp(now_ms))
     if not waiver.any_value:
         if waiver.field not in actual_values:
             drifting_fields = ", ".join(sorted(actual_values)[:8]) or "none"
             raise WrongState(
-                f"{waiver.field} does not drift as far as known here (what does: {drifting_fields}); name one of "
-                "these, or accept any value",
+                f"no drift is known for {waiver.field} (drifting fields: {drifting_fields}); specify "
+                "a drifting field, or accept any value",
                 field=waiver.field,
             )
         value = leaf_to_value(actual_values[waiver.field])
         if value is not None:
-            accepted.accepted_value.CopyFrom(value)
-    return facts_pb2.DriftWaivers(waivers=[*others, accepted])
+            new_waiver.accepted_value.CopyFrom(value)
+    return facts_pb2.DriftWaivers(waivers=[*others, new_waiver])
 
 
 def without_waiver(
     drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int
 ) -> facts_pb2.DriftWaivers:
-    """Returns the waivers without the one for `field`. Expired waivers are removed. Raises `NotFound`."""
+    """Returns a node's active waivers without the waiver for `field`. Raises `NotFound` if there is no such waiver."""
     active = Waivers(drift_waivers, now_ms).active()
-    others = [each for each in active if each.field != field]
+    others = [waiver for waiver in active if waiver.field != field]
     if len(others) == len(active):
-        waived_fields = ", ".join(each.field for each in active) or "none"
+        waived_fields = ", ".join(waiver.field for waiver in active) or "none"
         raise NotFound(
-            f"there is no waiver of {field[:80]!r}; waived are: {waived_fields}", field="field"
+            f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field"
         )
     return facts_pb2.DriftWaivers(waivers=others)
 
 
 def covers(scope: str, field: str) -> bool:
-    """Returns whether a field is the named one, or below it."""
+    """Returns whether `field` equals `scope` or is nested inside it."""
     return field == scope or field.startswith(f"{scope}.")

@@ -1,4 +1,4 @@
-"""The declared edges of the fleet graph, by the vertices at their ends."""
+"""An index of the fleet graph's declared edges, by source and target vertex."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.vertices import DECLARABLE, DOMAINS, Edge, EdgeType, ends_of, named
 from federation.events.aspects import RELATIONSHIP
 
-#: Collection name of the subjects that are edges.
+#: The collection that stores declared edges.
 RELATIONSHIPS = "relationships"
 
 
 def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
-    """Returns the edge as it is declared now, or None if it does not exist or its type is not known here."""
+    """Returns the edge that a relationship declares, or None if the relationship is missing or has an
+    unsupported type.
+    """
     if not exists(facts, domain, subject):
         return None
     spec = RELATIONSHIP.read(facts, domain, subject)
@@ -23,13 +25,13 @@ def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
     return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
 
 
-def owner_of(edge: Edge) -> str:
+def declaring_domain(edge: Edge) -> str:
     """Returns the domain in which an edge is declared."""
     return edge.relationship.split("/")[1]
 
 
 class DeclaredEdges:
-    """All declared edges known here."""
+    """All declared edges known to this controller."""
 
     def __init__(self) -> None:
         self._edges: dict[str, Edge] = {}
@@ -40,11 +42,11 @@ class DeclaredEdges:
         return len(self._edges)
 
     def put(self, name: str, edge: Edge | None) -> None:
-        """Adds or replaces an edge. None removes it."""
+        """Adds or replaces the named edge, or removes it if `edge` is None."""
         previous = self._edges.pop(name, None)
         if previous is not None:
-            _drop(self._out, previous.start, previous)
-            _drop(self._into, previous.end, previous)
+            _remove_from_index(self._out, previous.start, previous)
+            _remove_from_index(self._into, previous.end, previous)
         if edge is not None:
             self._edges[name] = edge
             self._out.setdefault(edge.start, set()).add(edge)
@@ -59,7 +61,7 @@ class DeclaredEdges:
         return sorted(self._into.get(vertex, ()))
 
     def memberships(self, cluster: str) -> list[Edge]:
-        """Returns the edges from the members of a cluster, given by its id, in no particular order."""
+        """Returns the membership edges of the cluster with the given ID, in no particular order."""
         edges = self._into.get(named(DOMAINS, cluster), ())
         return [edge for edge in edges if edge.type is EdgeType.MEMBER]
 
@@ -72,15 +74,15 @@ class DeclaredEdges:
         return iter(self._into)
 
 
-def read_all(facts: Facts) -> DeclaredEdges:
-    """Returns all declared edges."""
+def load_declared_edges(facts: Facts) -> DeclaredEdges:
+    """Builds the index of all declared edges."""
     edges = DeclaredEdges()
     for domain, subject in state_of(facts).subjects_everywhere(RELATIONSHIPS):
         edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
     return edges
 
 
-def _drop(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
+def _remove_from_index(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
     edges = index[vertex]
     edges.discard(edge)
     if not edges:

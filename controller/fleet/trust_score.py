@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 from controller.fleet.attestation.bindings import binding_if_active
 from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.enrollment.hardware import evidence_now, expects_tpms
-from controller.fleet.enrollment.trust_chain import quote_by
+from controller.fleet.enrollment.hardware import current_tpm_evidence, expects_tpms
+from controller.fleet.enrollment.trust_chain import latest_bound_quote
 from controller.fleet.facts import Bodies, Facts, effective_ms
 from controller.fleet.lifecycle.stages import ISOLATED, stage_of
 from controller.fleet.revocation.nodes import is_issuer_revoked, is_node_revoked, issuer_of
@@ -157,11 +157,11 @@ def _key_evidence(
             return supply_chain_pb2.KEY_STORAGE_FILES, 0
         return supply_chain_pb2.KEY_STORAGE_UNSPECIFIED, 0
     doubts = Doubt.BOOT_UNPROVED.bit
-    if quote := quote_by(binding, bodies.get(ATTESTATION)):
+    if quote := latest_bound_quote(binding, bodies.get(ATTESTATION)):
         doubts = _OF_BOOT_LOG.get(quote.boot.log_state, doubts)
         if quote.HasField("counter_regression"):
             return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts
-    if evidence_now(facts, domain, subject.partition("/")[2], binding):
+    if current_tpm_evidence(facts, domain, subject.partition("/")[2], binding):
         return supply_chain_pb2.KEY_STORAGE_HARDWARE, doubts
     return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, doubts | Doubt.TPM_UNPROVED.bit
 

@@ -147,10 +147,10 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
         spec=enrollment_pb2.JoinTokenSpec(
             kind=enrollment_pb2.ENROLLMENT_KIND_USER,
             name=admin,
-            expire_time=timestamp(now_ms + tokens.DEFAULT_LIFE_MS),
+            expire_time=timestamp(now_ms + tokens.DEFAULT_LIFETIME_MS),
             reason="the first administrator",
         ),
-        secret_hash=tokens.hash_of(secret),
+        secret_hash=tokens.hash_secret(secret),
         create_principal=f"controller:{controller_id_of(installation.domain)}",
         create_time=timestamp(now_ms),
     )

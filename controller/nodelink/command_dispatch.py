@@ -43,7 +43,7 @@ from controller.fleet.commands.messages import (
     subject_of_command,
 )
 from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.desired.change_rules import check_levels, freezes_above
+from controller.fleet.desired.change_rules import check_levels, inherited_freezes
 from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import takes_command
 from controller.fleet.supply.config_files import add_labels
@@ -258,7 +258,7 @@ class Dispatcher:
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.obeys_constraints:
             return not self._desired.check_change(domain, node, now_ms).reasons
-        levels = freezes_above(self._replica.state, domain, command.override_domain)
+        levels = inherited_freezes(self._replica.state, domain, command.override_domain)
         return not check_levels(levels, now_ms).reasons
 
     def _may_be_sent(self, link: Link) -> bool:

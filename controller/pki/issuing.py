@@ -11,7 +11,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import CaSection, ConfigError, ControllerConfig
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.key_store import AUTHORITY, KeyStore
 from controller.pki.signing_queue import SigningQueue
 from controller.scheduling.steady_clock import utc_now
@@ -73,16 +73,16 @@ class Issuer:
         self.key_problems: dict[str, str] = {}
 
     def authority(self) -> Authority:
-        """Returns the authority, as it is now in the key store, or else in the files. Raises `AuthorityNotHeld`."""
+        """Returns the authority, as it is now in the key store, or else in the files. Raises `CaUnavailable`."""
         try:
             authority = self._store.authority(self.now()) or self._in_files()
         except (FilesUnusable, KeyUnreadable, CertificateRefused) as error:
-            raise AuthorityNotHeld(
+            raise CaUnavailable(
                 f"the authority of {self.own_domain} cannot be used: {error}",
                 domain=self.own_domain,
             ) from error
         if authority.identity.domain != self.own_domain or authority.identity.is_root:
-            raise AuthorityNotHeld(
+            raise CaUnavailable(
                 f"{self._directory} holds {authority.identity}, and this controller "
                 f"is of domain {self.own_domain}",
                 domain=self.own_domain,
@@ -101,7 +101,7 @@ class Issuer:
         return self._files.directory
 
     def root_fingerprint(self) -> str:
-        """Returns the fingerprint of the root by which a newcomer trusts this controller. Raises `AuthorityNotHeld`.
+        """Returns the fingerprint of the root by which a newcomer trusts this controller. Raises `CaUnavailable`.
 
         While the root is replaced, this is the old one: a newcomer comes from it to both, and can follow a rollback.
         """
@@ -116,7 +116,7 @@ class Issuer:
 
     @property
     def uses_pkcs11(self) -> bool:
-        """Whether the authority's key is in a PKCS#11 token. Raises `AuthorityNotHeld`."""
+        """Whether the authority's key is in a PKCS#11 token. Raises `CaUnavailable`."""
         return isinstance(self.authority().key, NamedKey)
 
     async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
@@ -136,7 +136,7 @@ class Issuer:
         return self.queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
-        """In a decision of `submit`: issues a certificate for a machine or a user. Raises `AuthorityNotHeld`."""
+        """In a decision of `submit`: issues a certificate for a machine or a user. Raises `CaUnavailable`."""
         leaf = self.signed(self._leaf, self.authority(), public_key, kind, name)
         self._check_known(leaf)
         return leaf
@@ -144,7 +144,7 @@ class Issuer:
     async def renew(
         self, public_key: object, current: x509.Certificate, user_life: timedelta | None
     ) -> x509.Certificate:
-        """Issues the successor of a machine's or a user's certificate. Raises `AuthorityNotHeld`."""
+        """Issues the successor of a machine's or a user's certificate. Raises `CaUnavailable`."""
         owner = identity_of(current)
         leaf = await self.sign(
             self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
@@ -171,7 +171,7 @@ class Issuer:
                 renewed_from=renewed_from,
             )
         except (CertificateRefused, NameInvalid) as error:
-            raise AuthorityNotHeld(
+            raise CaUnavailable(
                 f"the authority of {self.own_domain} cannot issue: {error}",
                 domain=self.own_domain,
             ) from error
@@ -181,7 +181,7 @@ class Issuer:
 
         Returns it with its intermediates. Call it through `sign`, or in a thread.
 
-        Does not check whether others know the authority: see `check_published`. Raises `AuthorityNotHeld`,
+        Does not check whether others know the authority: see `check_published`. Raises `CaUnavailable`,
         `CertificateRefused`, `NameInvalid`.
         """
         current, authority = self._authenticator.credentials.current.leaf, self.authority()
@@ -203,7 +203,7 @@ class Issuer:
         return (leaf, *authority.intermediates)
 
     def has_replaced(self, leaf: x509.Certificate) -> bool:
-        """Returns whether the authority has had a new certificate since it issued `leaf`. Raises `AuthorityNotHeld`."""
+        """Returns whether the authority has had a new certificate since it issued `leaf`. Raises `CaUnavailable`."""
         try:
             check_issued(leaf, [self.authority().certificate], leaf.not_valid_after_utc)
         except CertificateRefused:
@@ -211,7 +211,7 @@ class Issuer:
         return False
 
     def check_published(self) -> None:
-        """Raises `AuthorityNotHeld` if the log declares other authorities for the own domain, but not the present one.
+        """Raises `CaUnavailable` if the log declares other authorities for the own domain, but not the present one.
 
         Other controllers would refuse the certificates it issues. If the log declares none at all, there is nothing to
         wait for.
@@ -219,14 +219,14 @@ class Issuer:
         published = self._authenticator.published_authorities(self.own_domain)
         own_key = self.authority().certificate.public_key()
         if published and own_key not in [each.public_key() for each in published]:
-            raise AuthorityNotHeld(
+            raise CaUnavailable(
                 f"{self._directory} holds an authority of {self.own_domain} that is not stated yet; this "
                 "controller goes on by its present certificate until it is",
                 domain=self.own_domain,
             )
 
     def answer(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
-        """Returns the message that gives a certificate to its owner. Raises `AuthorityNotHeld`."""
+        """Returns the message that gives a certificate to its owner. Raises `CaUnavailable`."""
         issued = join_pb2.IssuedCertificate(
             certificates=[to_der(c) for c in (leaf, *self.authority().intermediates)]
         )
@@ -234,11 +234,11 @@ class Issuer:
         return issued
 
     def _check_known(self, leaf: x509.Certificate) -> None:
-        """Raises `AuthorityNotHeld` if this controller would refuse the certificate: its owner would be locked out."""
+        """Raises `CaUnavailable` if this controller would refuse the certificate: its owner would be locked out."""
         try:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:
-            raise AuthorityNotHeld(
+            raise CaUnavailable(
                 f"{self._directory} holds an authority of {self.own_domain} that the log does not accept; "
                 f"`souverixctl get rotation {self.own_domain}` shows those that it does",
                 domain=self.own_domain,
@@ -262,6 +262,6 @@ def load_issuer(
     issuer = Issuer(config.ca, config.controller.domain, authenticator, store)
     try:
         issuer.authority()
-    except AuthorityNotHeld as error:
+    except CaUnavailable as error:
         raise ConfigError(f"authority: {error}") from error
     return issuer

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from souverix.trust.authority import RENEWED_AT, is_from_future, issue_time, renewal_time
@@ -51,7 +51,7 @@ class OwnRenewal:
                 if self._is_due():
                     await asyncio.to_thread(self._renew)
                 self.problem = ""
-            except (AuthorityNotHeld, TrustError) as error:
+            except (CaUnavailable, TrustError) as error:
                 if str(error) != self.problem:
                     self.problem = str(error)
                     _log.error(

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.configuration_drift import configuration_hash
-from controller.fleet.desired.effective import PolicyAt, effective_state_of_all
+from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
 from controller.fleet.facts import set_span, set_time
 from controller.fleet.twin.component_views import (
     value_for,
@@ -267,10 +267,10 @@ class DomainSummaries:
         return ScopeSums(self.columns, domains, self.freshness)
 
 
-def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAt]) -> drift_pb2.ClusterState:
+def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> drift_pb2.ClusterState:
     """Returns the release that the policies on a domain's path require of all nodes, and what most of them report."""
     cluster = drift_pb2.ClusterState()
-    desired = effective_state_of_all(policies).desired
+    desired = merge_untagged_policies(policies).desired
     labels = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
     release = drift_pb2.ReleaseState(policy_version=labels[-1] if labels else "")
     if len(desired.components) == 1:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.rules import id_of
-from controller.fleet.domain_rules import drift_correction_in
-from controller.fleet.drift_onset import onset_of
+from controller.fleet.domain_rules import effective_drift_correction
+from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
     MEASURED_FIELD,
@@ -179,7 +179,7 @@ def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Ite
 
 def comparison_of(drift: NodeDrift) -> Comparison:
     """Returns the part of a node's drift that is kept."""
-    onset = onset_of(drift)
+    onset = find_drift_onset(drift)
     unknown = {name.partition(".")[0] for name in drift.unknown}
     return Comparison(
         drift.target_versions,
@@ -298,7 +298,7 @@ class DomainInputsCache:
             *map(id_of, (history.current, history.stable, history.baseline)),
             [(each.id, each.is_aborted, each.time_ms) for each in history.revisions],
             # `AssignedNode.undelivered` reads this setting.
-            history.baseline and drift_correction_in(self._state, history.domain),
+            history.baseline and effective_drift_correction(self._state, history.domain),
         )
         return repr(values).encode()
 

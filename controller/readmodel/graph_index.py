@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, read_all
+from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, load_declared_edges
 from controller.fleet.facts import resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
@@ -26,7 +26,7 @@ class GraphIndex:
     def edges(self) -> DeclaredEdges:
         """Returns the current declared edges."""
         if self._edges is None:
-            self._edges = read_all(self._state)
+            self._edges = load_declared_edges(self._state)
         for domain, subject in self._changed:
             edge = declared_edge(self._state, domain, subject)
             self._edges.put(resource_name(domain, subject), edge)

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from controller.fleet.desired.effective import PolicyAt
+from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.facts import exists, home_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node import find_node
@@ -23,7 +23,7 @@ PREDICATE_CACHE_SIZE: Final = 128
 
 
 def samples_for(
-    policy: PolicyAt, domains: Collection[str], state: State, live: LiveColumns
+    policy: PolicyAtRevision, domains: Collection[str], state: State, live: LiveColumns
 ) -> Iterator[tuple[str, str]]:
     """Yields domain and subject of nodes that stand for all those to which a policy can apply.
 

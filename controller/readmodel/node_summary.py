@@ -23,7 +23,7 @@ import numpy as np
 
 from controller.fleet.assignment.record import assignment_of, outline_of
 from controller.fleet.attestation.record import recorded_integrity
-from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, usual_update_s
+from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
 from controller.fleet.drift_onset import step_times_ms
 from controller.fleet.facts import (
     Bodies,
@@ -446,7 +446,7 @@ def _derived(bodies: Bodies) -> dict[str, Any]:
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:
-            fields["usual_update_s"] = usual_update_s(actual)
+            fields["usual_update_s"] = estimate_update_s(actual)
             last = {update.state for each in actual.components for update in each.updates[:1]}
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in last
             fields["update_unsuccessful"] = not last.isdisjoint(UNSUCCESSFUL_STATES)

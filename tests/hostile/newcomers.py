@@ -27,9 +27,9 @@ from controller.config.file import load_config
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.enrollments import Newcomer, admit
-from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.stages import Stage
+from controller.fleet.enrollment.enrollments import TokenApplicant, admit
+from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.enrollment.stages import EnrollmentStage
 from controller.fleet.facts import timestamp
 from controller.rpc.host import Host
 from federation.errors import InvalidWrite
@@ -112,7 +112,7 @@ class _Newcomers(InProcess):
                     node=node,
                     expire_time=timestamp(proposal.wall_ms + ends_in_ms),
                 ),
-                secret_hash=tokens.hash_of(self._secrets[name]),
+                secret_hash=tokens.hash_secret(self._secrets[name]),
                 create_principal="user:operator",
                 create_time=timestamp(proposal.wall_ms),
                 revoked=name == "revoked",
@@ -200,7 +200,7 @@ class _Newcomers(InProcess):
             self._thread.run(
                 self._service.enroll(asked, Caller("user:anonymous", f"ipv4:{host}:1"))
             )
-        except (EnrollmentRefused, InvalidWrite, ClientRejected) as error:
+        except (EnrollmentRejected, InvalidWrite, ClientRejected) as error:
             return error.reason
         return "ACCEPTED"
 
@@ -208,14 +208,16 @@ class _Newcomers(InProcess):
         """Decides as the service does, but writes nothing, because an open token would be used up."""
         asked = Request.FromString(original)
         key = requested_key(asked.request)
-        newcomer = Newcomer(asked.node, tokens.read(asked.token), public_key_hash(key), "here")
+        newcomer = TokenApplicant(
+            asked.node, tokens.parse_token(asked.token), public_key_hash(key), "here"
+        )
 
         def certificate(kind: Kind) -> bytes:
             return to_der(self._issuer.issue(key, kind, asked.node))
 
         now_ms = int(datetime.now(UTC).timestamp() * 1000)
         outcome = admit(self._replica.state, newcomer, DOMAIN, now_ms, 0, certificate, is_open=True)
-        return outcome.stage is Stage.ISSUED
+        return outcome.stage is EnrollmentStage.ISSUED
 
     def state(self) -> object:
         """Returns the values of all tokens and enrollments that change with each write."""
@@ -229,11 +231,11 @@ class _Newcomers(InProcess):
 
 #: The node of a token, and its expiry.
 _TOKENS = {
-    "spent": ("edge-7", tokens.DEFAULT_LIFE_MS),
-    "open": ("edge-8", tokens.DEFAULT_LIFE_MS),
-    "any": ("", tokens.DEFAULT_LIFE_MS),
+    "spent": ("edge-7", tokens.DEFAULT_LIFETIME_MS),
+    "open": ("edge-8", tokens.DEFAULT_LIFETIME_MS),
+    "any": ("", tokens.DEFAULT_LIFETIME_MS),
     "expired": ("", -1),
-    "revoked": ("", tokens.DEFAULT_LIFE_MS),
+    "revoked": ("", tokens.DEFAULT_LIFETIME_MS),
 }
 
 

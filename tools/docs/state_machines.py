@@ -101,7 +101,7 @@ def machines() -> list[Machine]:
             "Enrollment of a machine",
             "controller/fleet/enrollment/stages.py",
             "The enrollment of a machine with a valid token, as the controller that issues certificates records it.",
-            enrollment.Stage.PENDING,
+            enrollment.EnrollmentStage.PENDING,
             enrollment.TRANSITIONS,
         ),
         Machine(

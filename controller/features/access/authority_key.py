@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from controller.fleet.attention.signals import CaKeySignal
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from souverix.pkcs11.keys import Pkcs11Key
 from souverix.trust.errors import KeyUnavailable
@@ -31,7 +31,7 @@ class AuthorityKeyMonitor:
         """Tests the key until cancelled. Only a test ends a problem: under overload, some calls still succeed."""
         issuer, logged = self._issuer, ""
         while True:
-            with suppress(AuthorityNotHeld, KeyUnavailable):
+            with suppress(CaUnavailable, KeyUnavailable):
                 if isinstance(key := issuer.authority().key, Pkcs11Key):
                     await issuer.sign(key.check)
                 issuer.queue.problem = ""

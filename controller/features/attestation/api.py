@@ -22,7 +22,7 @@ from controller.fleet.attestation.policy import (
 )
 from controller.fleet.attestation.record import installed_baseline, integrity_at, recorded_integrity
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
-from controller.fleet.enrollment.hardware import evidence_now
+from controller.fleet.enrollment.hardware import current_tpm_evidence
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
@@ -201,7 +201,7 @@ def _attestation(
         binding = read_active_binding(facts, domain, node)
         if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
             reply.binding.CopyFrom(binding)
-            reply.binding.evidence = evidence_now(facts, domain, node, binding)
+            reply.binding.evidence = current_tpm_evidence(facts, domain, node, binding)
         state = integrity_at(recorded, now_ms)
         if state is not recorded_integrity(recorded):
             reply.attestation.previous_state = recorded.state

@@ -11,11 +11,11 @@ from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.targets import check_count
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import (
-    Level,
-    allowed_span,
+    ConstraintLevel,
     check_levels,
-    freezes_above,
-    levels_above,
+    find_allowed_period,
+    inherited_constraints,
+    inherited_freezes,
     required_battery_pct,
     without_windows,
 )
@@ -48,9 +48,9 @@ def forecast(
     linked = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
     ready = linked.copy()
     if command.obeys_constraints:
-        ready &= may_be_updated(snapshot, rows, levels_above(facts, domain))
+        ready &= may_be_updated(snapshot, rows, inherited_constraints(facts, domain))
     elif command.needs_permission:
-        freezes = freezes_above(facts, domain, command.override_domain)
+        freezes = inherited_freezes(facts, domain, command.override_domain)
         ready &= not check_levels(freezes, snapshot.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
@@ -65,7 +65,7 @@ def forecast(
 def may_be_updated(
     snapshot: Snapshot,
     rows: npt.NDArray[np.int64],
-    above: Sequence[Level],
+    above: Sequence[ConstraintLevel],
     *,
     obeys_windows: bool = True,
 ) -> npt.NDArray[np.bool_]:
@@ -75,9 +75,9 @@ def may_be_updated(
     needs_live = np.zeros(len(codes), np.bool_)
     for number, code in enumerate(codes.tolist()):
         own = snapshot.columns.values["constraints"].values[code]
-        levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
+        levels = [*above, ConstraintLevel("", node_pb2.Constraints.FromString(own))]
         levels = levels if obeys_windows else without_windows(levels)
-        span = allowed_span(levels, snapshot.now_ms)
+        span = find_allowed_period(levels, snapshot.now_ms)
         if span is not None and span.begin_ms <= snapshot.now_ms:
             remaining_s[number] = (span.end_ms - snapshot.now_ms) / 1000
         min_pct[number] = required_battery_pct(levels)

@@ -28,7 +28,7 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.domains.summaries import Summaries
 from controller.features.nodes.reads import fill_freshness
-from controller.fleet.desired.effective import policies_along
+from controller.fleet.desired.effective import policies_on_path
 from controller.fleet.facts import Facts, authority_in, state_of, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
@@ -214,7 +214,7 @@ class DomainMethods(Part):
                 domain=domain,
             )
         if reader.summaries is not None and not request.HasField("as_of_time"):
-            nodes, policies = self._replica.nodes, policies_along(self._state, domain)
+            nodes, policies = self._replica.nodes, policies_on_path(self._state, domain)
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
             resource.cluster_state.CopyFrom(cluster_state(scope, policies))
             resource.authority.claims.extend(await claims_on(self._replica, domain, self._peers()))

@@ -73,8 +73,8 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
         def decide(context: WriteContext) -> None:
             for entry in request.entries if passes(context.proposal) else ():
-                subject = hardware.subject_of(entry.fingerprint)
-                if hardware.entry_at(context.proposal, domain, subject) != entry:
+                subject = hardware.entry_subject(entry.fingerprint)
+                if hardware.read_key_entry(context.proposal, domain, subject) != entry:
                     self._draft(context, domain, subject, entry)
                     outcome.changed_count += 1
                     if not request.validate_only:  # For the next request in the same commit.
@@ -170,5 +170,5 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
         self, resource: endorsement_pb2.TpmManufacturer, facts: Facts, subject: str
     ) -> None:
         """Adds the roots."""
-        if authorities := hardware.authorities_at(facts, resource.domain, subject):
+        if authorities := hardware.read_manufacturer_cas(facts, resource.domain, subject):
             resource.roots.update(authorities.roots)

@@ -9,10 +9,10 @@ from typing import NamedTuple
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment.hardware import (
     enrolling_domain,
-    entry_at,
-    listings,
-    node_spec_of,
-    subject_of,
+    entry_node_spec,
+    entry_subject,
+    iter_listings,
+    read_key_entry,
 )
 from controller.fleet.facts import Facts, authority_in, exists, home_of
 from controller.fleet.twin.domain import is_known
@@ -42,7 +42,7 @@ class NodeIndex:
     def entries_of(self, facts: Facts, node: str) -> Iterator[tuple[str, str]]:
         """Yields domain and subject of each entry that names a node."""
         for domain, subject in self._places.get(node, ()):
-            entry = entry_at(facts, domain, subject)
+            entry = read_key_entry(facts, domain, subject)
             if entry is not None and entry.node == node and is_known(facts, domain):
                 yield domain, subject
 
@@ -62,12 +62,12 @@ class ImportCheck(NamedTuple):
         """Returns why entries cannot be listed, by their position."""
         problems, seen = {}, set[str]()
         for position, entry in enumerate(entries):
-            subject = subject_of(entry.fingerprint)
+            subject = entry_subject(entry.fingerprint)
             try:
                 _check_form(entry)
                 if subject in seen or entry.node in seen:
                     raise WrongState("an earlier entry has the same key or the same node")
-                if entry_at(self.facts, self.domain, subject) != entry:
+                if read_key_entry(self.facts, self.domain, subject) != entry:
                     self._check_lists(entry, subject)
                     self._check_node(entry)
             except (InvalidWrite, WrongState) as error:
@@ -76,9 +76,9 @@ class ImportCheck(NamedTuple):
         return problems
 
     def _check_lists(self, entry: EndorsementKeySpec, subject: str) -> None:
-        for each in listings(self.facts, entry.fingerprint):
+        for each in iter_listings(self.facts, entry.fingerprint):
             self._require_own(each.domain, "the key")
-        if not self.replace and (old := entry_at(self.facts, self.domain, subject)):
+        if not self.replace and (old := read_key_entry(self.facts, self.domain, subject)):
             how = "with other labels or tags" if old.node == entry.node else f"for node {old.node}"
             raise WrongState(f"the key is listed {how}; --replace changes that entry")
         for domain, _ in self.by_node.entries_of(self.facts, entry.node):
@@ -120,6 +120,6 @@ def _check_form(entry: EndorsementKeySpec) -> None:
     if not re.fullmatch("[0-9a-f]{64}", entry.fingerprint):
         raise InvalidField("fingerprint", "must be 64 lower-case hexadecimal digits")
     check_id(entry.node, "node")
-    check_node_spec(node_spec_of(entry), "entry")
+    check_node_spec(entry_node_spec(entry), "entry")
     if entry.ByteSize() > MAX_ENTRY_BYTES:
         raise InvalidField("labels", f"and tags make the entry larger than {MAX_ENTRY_BYTES} bytes")

@@ -20,9 +20,9 @@ from controller.features.enrollment.manufacturers import is_orphaned, predates_r
 from controller.features.enrollment.replacement import why_not_replaceable
 from controller.features.enrollment.replicas import shared_etcd_of
 from controller.fleet.enrollment import enrollments, tokens
-from controller.fleet.enrollment.enrollments import OpenCounts
-from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
-from controller.fleet.enrollment.stages import Step, stage_at
+from controller.fleet.enrollment.enrollments import EnrollmentIndex
+from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
+from controller.fleet.enrollment.stages import EnrollmentStep, stage_at
 from controller.fleet.facts import Facts, domains_of, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.set_back import restored_incarnation
@@ -78,7 +78,7 @@ class _IssuerMethods(ResourceMethods[M]):
         *,
         needs_authority: bool = True,
     ) -> Any:
-        """Makes a write where the certificate authority is. Raises `AuthorityNotHeld`."""
+        """Makes a write where the certificate authority is. Raises `CaUnavailable`."""
 
         def decide_at_issuer(context: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
@@ -92,7 +92,7 @@ class _IssuerMethods(ResourceMethods[M]):
             request, caller, domain, subject, decide_at_issuer, needs_authority=needs_authority
         )
 
-    def _not_held(self, domain: str) -> AuthorityNotHeld:
+    def _not_held(self, domain: str) -> CaUnavailable:
         record = self._state.authority.record_of(domain)
         if domain == self._own_domain:
             cause = f"the controller of {domain} has no certificate authority, so it cannot enroll machines"
@@ -106,7 +106,7 @@ class _IssuerMethods(ResourceMethods[M]):
         else:
             cause = f"only the controller of {domain} enrolls its machines, and the request cannot be passed on to it"
             next_step = "do this at that controller, which also works while it is cut off"
-        return AuthorityNotHeld(cause, domain=domain, next_step=next_step)
+        return CaUnavailable(cause, domain=domain, next_step=next_step)
 
 
 class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
@@ -118,7 +118,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         self,
         replica: Replica,
         issuer: Issuer | None,
-        waiting: Callable[[], OpenCounts],
+        waiting: Callable[[], EnrollmentIndex],
         grants: PendingGrants,
     ) -> None:
         super().__init__(replica, issuer)
@@ -187,7 +187,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 check_can_delegate(self._issuer, spec.name)
             record = tokens.Record(
                 spec=request.spec,
-                secret_hash=tokens.hash_of(secret),
+                secret_hash=tokens.hash_secret(secret),
                 create_principal=caller.principal,
                 create_time=timestamp(now_ms),
                 needs_role=authorizer.enforced
@@ -322,7 +322,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller
     ) -> enrollment_pb2.ApproveEnrollmentResponse:
         """Approves a waiting machine, which then gets its certificate."""
-        return await self._apply_step(Step.APPROVE, request, caller)
+        return await self._apply_step(EnrollmentStep.APPROVE, request, caller)
 
     async def reject_enrollment(
         self, request: enrollment_pb2.RejectEnrollmentRequest, caller: Caller
@@ -332,16 +332,16 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
             raise InvalidField(
                 "reason", "is required: whoever stands before the machine is told it"
             )
-        return await self._apply_step(Step.REJECT, request, caller)
+        return await self._apply_step(EnrollmentStep.REJECT, request, caller)
 
-    async def _apply_step(self, step: Step, request: Any, caller: Caller) -> Any:
+    async def _apply_step(self, step: EnrollmentStep, request: Any, caller: Caller) -> Any:
         check_text(request.reason, "reason", MAX_REASON_BYTES)
 
         def decide(
             context: WriteContext, enrollment_record: enrollments.Record
         ) -> enrollments.Record:
             now_ms = context.proposal.wall_ms
-            return enrollments.decided(
+            return enrollments.apply_decision(
                 enrollment_record, step, now_ms, context.principal, request.reason, request.name
             )
 
@@ -425,8 +425,8 @@ def check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
 
 def _expiry_ms(spec: enrollment_pb2.JoinTokenSpec, now_ms: int) -> int:
     if not spec.HasField("expire_time"):
-        return now_ms + tokens.DEFAULT_LIFE_MS
+        return now_ms + tokens.DEFAULT_LIFETIME_MS
     expiry_ms: int = spec.expire_time.ToMilliseconds()
-    if not now_ms < expiry_ms <= now_ms + tokens.MAX_LIFE_MS:
+    if not now_ms < expiry_ms <= now_ms + tokens.MAX_LIFETIME_MS:
         raise InvalidField("spec.expire_time", "is past, or more than 30 days away")
     return expiry_ms

@@ -6,7 +6,7 @@ import hashlib
 import hmac
 from collections import OrderedDict
 
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.trust.renewal import NONCE_BYTES
 
@@ -63,7 +63,7 @@ class Nonces:
         return prefix + self._mac(prefix)
 
     def check(self, nonce: bytes, now_ms: int) -> None:
-        """Raises `EnrollmentRefused` unless the nonce was issued here, is recent, and was not used."""
+        """Raises `EnrollmentRejected` unless the nonce was issued here, is recent, and was not used."""
         prefix = nonce[: _TIME_BYTES + RANDOM_BYTES]
         is_ours = hmac.compare_digest(nonce[len(prefix) :], self._mac(prefix))
         age_ms = now_ms - int.from_bytes(nonce[:_TIME_BYTES])
@@ -73,7 +73,7 @@ class Nonces:
             or not 0 <= age_ms < self._life_ms
             or nonce in self._used
         ):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RECOVERY_NONCE_UNKNOWN",
                 "the nonce was not given out here, was used, or is too old; begin the recovery anew",
             )

@@ -15,7 +15,7 @@ from controller.features.enrollment.replacement import draft_replacement, report
 from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.errors import AuthorityNotHeld, EnrollmentRefused
+from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
 from controller.fleet.facts import Facts, resource_name
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
@@ -63,9 +63,9 @@ class ChildAdmission:
     ) -> join_pb2.JoinControllerResponse:
         """Returns what the child needs to start.
 
-        Raises `EnrollmentRefused`, `InRecoveryMode`, `InvalidField` and journal errors.
+        Raises `EnrollmentRejected`, `InRecoveryMode`, `InvalidField` and journal errors.
         """
-        presented, key = tokens.read(request.token), key_in(request.request)
+        presented, key = tokens.parse_token(request.token), key_in(request.request)
         check_public_key("signing_key", request.signing_key)
         key_hash = hashlib.sha256(public_key_hash(key) + request.signing_key).digest()
 
@@ -112,16 +112,16 @@ class ChildAdmission:
     def is_in_sync(self, token: str) -> bool:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
         self._replica.journal()  # Only the leader has sessions.
-        record = self._read_token(self._replica.state, tokens.read(token))
+        record = self._read_token(self._replica.state, tokens.parse_token(token))
         driver = self._links.syncing().get(controller_id_of(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
     def _read_token(self, facts: Facts, presented: tokens.PresentedToken) -> tokens.Record:
-        """Returns the decrypted record of a child's token. Raises `EnrollmentRefused`."""
-        stored = tokens.required_record(facts, presented, self._own_domain, _KIND)
+        """Returns the decrypted record of a child's token. Raises `EnrollmentRejected`."""
+        stored = tokens.authenticate_token(facts, presented, self._own_domain, _KIND)
         record = decrypt_record(stored, self._replica.signer)
         if record is None:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_REVOKED",
                 "the token was created with a signing key that this controller no longer has; ask for another",
                 subject=resource_name(presented.domain, presented.subject),
@@ -129,17 +129,17 @@ class ChildAdmission:
         return record
 
     def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
-        """Raises `EnrollmentRefused` if the domain of a used token is gone, or its key is revoked."""
+        """Raises `EnrollmentRejected` if the domain of a used token is gone, or its key is revoked."""
         state, domain = self._replica.state, record.used_by
         if domain not in children_of(self._replica.config, state).values():
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token has created domain {domain}, which is retired or deleted now",
                 domain=domain,
             )
         controller = controller_id_of(domain)
         if state.keys.is_revoked(controller, domain, key_id_of(signing_key), state.authority):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token has admitted {controller}, which was revoked or replaced since",
                 domain=domain,
@@ -154,7 +154,7 @@ class ChildAdmission:
         signing_key: bytes,
         source: str,
     ) -> None:
-        """Drafts the use of the token, the child's facts and the audit entry. Raises `EnrollmentRefused`."""
+        """Drafts the use of the token, the child's facts and the audit entry. Raises `EnrollmentRejected`."""
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
         controller, principal = controller_id_of(domain), f"token:{presented.id}"
         certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
@@ -190,11 +190,11 @@ class ChildAdmission:
     def _declare(
         self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str
     ) -> None:
-        """Drafts the new domain. Raises `EnrollmentRefused` if its id is taken."""
+        """Drafts the new domain. Raises `EnrollmentRejected` if its id is taken."""
         state, domain = proposal.state, record.spec.name
         reason = why_taken(state, domain, controller_id_of(domain), self._own_domain)
         if reason or proposal.siblings(authority_key(domain)):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",
                 f"{reason or f'domain {domain} is being created'}; ask for a token with another id, or for a "
                 "replacement token (--replace) if this host rebuilds that domain",
@@ -215,7 +215,7 @@ class ChildAdmission:
 def _issue_child(
     issuer: Issuer, authority: Authority, key: object, domain: str
 ) -> x509.Certificate:
-    """Issues the authority of a domain directly below the issuer's. Raises `AuthorityNotHeld`."""
+    """Issues the authority of a domain directly below the issuer's. Raises `CaUnavailable`."""
     try:
         return authority.issue_authority(key, domain, issuer.now())
     except (CertificateRefused, NameInvalid) as error:
@@ -223,7 +223,7 @@ def _issue_child(
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
-    """Raises `AuthorityNotHeld` if a child's certificates would be invalid, such as with too long a chain."""
+    """Raises `CaUnavailable` if a child's certificates would be invalid, such as with too long a chain."""
     key, above, now = new_tls_key(), issuer.authority().certificates, issuer.now()
     # Another key signs this trial, so that it needs no PKCS#11 token.
     child = Authority(
@@ -236,8 +236,8 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
         raise _cannot_delegate(issuer, domain, error) from error
 
 
-def _cannot_delegate(issuer: Issuer, domain: str, error: TrustError) -> AuthorityNotHeld:
-    return AuthorityNotHeld(
+def _cannot_delegate(issuer: Issuer, domain: str, error: TrustError) -> CaUnavailable:
+    return CaUnavailable(
         f"the authority of {issuer.own_domain} cannot issue one for {domain}: {error}",
         domain=issuer.own_domain,
     )

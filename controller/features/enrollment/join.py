@@ -34,9 +34,14 @@ from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import enrollments, tokens
-from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
-from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.stages import Stage
+from controller.fleet.enrollment.enrollments import (
+    EnrollmentDecision,
+    EnrollmentIndex,
+    TokenApplicant,
+    admit,
+)
+from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.enrollment.stages import EnrollmentStage
 from controller.fleet.facts import domains_of, home_of, resource_name
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import draft_tpm_release
@@ -77,7 +82,7 @@ class JoinService(Part):
         issuer: Issuer,
         authenticator: CertificateAuthenticator,
         renewals: Renewals,
-        waiting: Callable[[], OpenCounts],
+        waiting: Callable[[], EnrollmentIndex],
         children: ChildAdmission,
         users: UserAdmission,
         replicas: ReplicaAdmission,
@@ -117,10 +122,10 @@ class JoinService(Part):
         """Enrolls a machine, or puts it into the queue for approval."""
         with self._attempt(caller):
             check_not_lapsed(self._replica, request.token)
-            presented = tokens.read(request.token)
+            presented = tokens.parse_token(request.token)
             node = check_id(request.node, "node")
             key = key_in(request.request)
-            newcomer = Newcomer(
+            newcomer = TokenApplicant(
                 node, presented, public_key_hash(key), caller.source, request.is_relay
             )
             journal = self._replica.journal()
@@ -128,7 +133,7 @@ class JoinService(Part):
                 journal.submit, partial(self._admit, newcomer=newcomer, key=key)
             )
             outcome = committed.value
-            if outcome.stage is Stage.PENDING:
+            if outcome.stage is EnrollmentStage.PENDING:
                 return join_pb2.EnrollResponse(
                     pending=join_pb2.EnrollmentPending(
                         retry_after=Duration(seconds=PENDING_RETRY_S),
@@ -199,7 +204,7 @@ class JoinService(Part):
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
     ) -> join_pb2.RecoverCertificateResponse:
-        """Renews a certificate that is refused at the other listener. Raises `EnrollmentRefused` if it expired too long
+        """Renews a certificate that is refused at the other listener. Raises `EnrollmentRejected` if it expired too long
         ago.
         """
         with self._attempt(caller):
@@ -213,7 +218,7 @@ class JoinService(Part):
             except ClientRejected as error:
                 if error.reason != Reason.EXPIRED.value:
                     raise
-                raise EnrollmentRefused(
+                raise EnrollmentRejected(
                     "RECOVERY_TOO_LATE",
                     f"{error}; a certificate is recovered within {self._issuer.recovery.days} days of its end, so have "
                     "a token made and enroll anew",
@@ -248,8 +253,8 @@ class JoinService(Part):
             return join_pb2.ConfirmWipeResponse()
 
     def _admit(
-        self, proposal: Proposal, newcomer: Newcomer, key: EllipticCurvePublicKey
-    ) -> Outcome:
+        self, proposal: Proposal, newcomer: TokenApplicant, key: EllipticCurvePublicKey
+    ) -> EnrollmentDecision:
         """Decides about an enrollment, and writes token, enrollment, node and audit entries in one commit."""
 
         def certificate(kind: Kind) -> bytes:
@@ -266,8 +271,10 @@ class JoinService(Part):
         outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate, is_open=is_open)
         is_for_any = outcome.token is not None and not outcome.token.spec.node
         if is_for_any and self._open_counts().is_listed(domain, newcomer.node):
-            raise enrollments.name_taken(newcomer.node)
-        if outcome.stage is Stage.ISSUED and self._is_not_yet_valid(outcome.record.certificate):
+            raise enrollments.name_taken_error(newcomer.node)
+        if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(
+            outcome.record.certificate
+        ):
             issued = enrollments.Record()
             issued.CopyFrom(outcome.record)
             issued.certificate = certificate(enrollments.KINDS[issued.kind])
@@ -289,7 +296,7 @@ class JoinService(Part):
         return outcome
 
     def _ensure_node(
-        self, proposal: Proposal, newcomer: Newcomer, record: enrollments.Record
+        self, proposal: Proposal, newcomer: TokenApplicant, record: enrollments.Record
     ) -> None:
         """Creates the node with the token's spec, unless it is already known.
 
@@ -318,12 +325,12 @@ class JoinService(Part):
         """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""
         return parse_der(certificate).not_valid_before_utc > self._issuer.now()
 
-    def _check_not_expired(self, leaf: x509.Certificate, newcomer: Newcomer) -> None:
-        """Raises `EnrollmentRefused` if the certificate of a repeated enrollment has expired. No other is issued."""
+    def _check_not_expired(self, leaf: x509.Certificate, newcomer: TokenApplicant) -> None:
+        """Raises `EnrollmentRejected` if the certificate of a repeated enrollment has expired. No other is issued."""
         try:
             check_time(leaf, self._issuer.now())
         except CertificateRefused as error:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token has admitted {newcomer.node} before, and of that: {error} (souverix-node recover)",
             ) from error
@@ -342,12 +349,12 @@ class JoinService(Part):
             )
         try:
             yield
-        except (EnrollmentRefused, InvalidWrite, ClientRejected):
+        except (EnrollmentRejected, InvalidWrite, ClientRejected):
             self._failures.note(host, now_s)
             raise
 
 
-def _release_tpm(proposal: Proposal, newcomer: Newcomer, leaf: x509.Certificate) -> None:
+def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certificate) -> None:
     """Ends the binding of a node that a token has admitted with a key in a file."""
     subject, principal = f"nodes/{newcomer.node}", f"token:{newcomer.token.id}"
     home = home_of(proposal, subject, newcomer.token.domain)
@@ -369,12 +376,12 @@ def _release_tpm(proposal: Proposal, newcomer: Newcomer, leaf: x509.Certificate)
         write_audit(proposal, record, domain=home.domain)
 
 
-def _audit_of(newcomer: Newcomer, outcome: Outcome) -> audit_pb2.AuditRecord:
+def _audit_of(newcomer: TokenApplicant, outcome: EnrollmentDecision) -> audit_pb2.AuditRecord:
     details = {"token": newcomer.token.id, "key": newcomer.key_hash.hex()}
     if outcome.record.certificate:
         details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{newcomer.node}"
         details["fingerprint"] = hashlib.sha256(outcome.record.certificate).hexdigest()
-    issued = outcome.stage is Stage.ISSUED
+    issued = outcome.stage is EnrollmentStage.ISSUED
     return audit_pb2.AuditRecord(
         principal=f"token:{newcomer.token.id}",
         action="certificate.enrolled" if issued else "enrollment.requested",

@@ -9,7 +9,7 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet import recovery
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -45,8 +45,8 @@ def predates_revocation(state: State, domain: str, subject: str) -> bool:
 
 
 def check_not_lapsed(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRefused` for a token that is malformed, orphaned, or older than a restore or revocation."""
-    presented, domain = tokens.read(token), replica.config.controller.domain
+    """Raises `EnrollmentRejected` for a token that is malformed, orphaned, or older than a restore or revocation."""
+    presented, domain = tokens.parse_token(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
         return
@@ -59,7 +59,7 @@ def check_not_lapsed(replica: Replica, token: str) -> None:
         cause = f"{record.create_principal} has made the token, and is no {role_for(record.spec).label} any more"
     else:
         return
-    raise EnrollmentRefused(
+    raise EnrollmentRejected(
         "JOIN_TOKEN_REVOKED",
         f"{cause}; ask for another",
         subject=resource_name(domain, presented.subject),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import exists, home_of
 from controller.fleet.trust import Withdrawn
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
@@ -22,7 +22,7 @@ def check_pinned_key(
     withdrawn: Withdrawn,
     former_domains: FormerDomains,
 ) -> None:
-    """Raises `EnrollmentRefused` unless the pinned key of the machine that the certificate names has signed."""
+    """Raises `EnrollmentRejected` unless the pinned key of the machine that the certificate names has signed."""
     state, node = replica.state, client.identity.name
     subject = f"nodes/{node}"
     home = home_of(state, subject)
@@ -47,8 +47,8 @@ def check_pinned_key(
         raise _refused(node, "its key was pinned after the authority was stolen")
 
 
-def _refused(node: str, why: str) -> EnrollmentRefused:
-    return EnrollmentRefused(
+def _refused(node: str, why: str) -> EnrollmentRejected:
+    return EnrollmentRejected(
         "RECOVERY_NEEDS_PINNED_KEY",
         f"the authority of the certificate of {node} is withdrawn, and {why}; enroll it again "
         f"(souverixctl create token --node {node})",

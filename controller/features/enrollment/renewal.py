@@ -20,8 +20,8 @@ from controller.fleet.attestation.bindings import (
     read_binding_record,
 )
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.enrollment.enrollments import certificate_of
-from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
+from controller.fleet.enrollment.enrollments import read_issued_certificate
+from controller.fleet.enrollment.errors import CertificateRequestRejected, EnrollmentRejected
 from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
@@ -55,14 +55,14 @@ class Renewals:
         self._issues = Attempts(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
 
     def check_due(self, client: ClientIdentity) -> None:
-        """Raises `EnrollmentRefused` if a certificate is too young to be renewed.
+        """Raises `EnrollmentRejected` if a certificate is too young to be renewed.
 
         A certificate lists only its last predecessors. So quick renewals would shake off a revocation.
         """
         certificate = parse_pem(client.leaf)[0]
         due = renewal_time(certificate, RENEWABLE_AT)
         if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
                 f"the certificate of {client.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
             )
@@ -80,26 +80,26 @@ class Renewals:
         """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
 
         `user_life` is the lifetime for a user. Without it, only machines get a certificate.
-        Raises `EnrollmentRefused`, `ClientRejected`, `AuthorityNotHeld`, and the errors of the journal.
+        Raises `EnrollmentRejected`, `ClientRejected`, `AuthorityNotHeld`, and the errors of the journal.
         """
         identity, own_domain = client.identity, self._issuer.own_domain
         if identity.domain != own_domain:
             # Certificates of domains below are known here, too. Issued here, they would be valid in a
             # larger scope.
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_WRONG_DOMAIN",
                 f"the certificate of {identity.principal} is of domain {identity.domain}, and this is the controller "
                 f"of {own_domain}; ask that domain's",
                 domain=own_domain,
             )
         if user_life is None and identity.kind not in (Kind.NODE, Kind.RELAY):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_NOT_A_MACHINE",
                 f"{identity.principal} is no machine; users renew with `souverixctl auth renew`",
             )
         current = parse_pem(client.leaf)[0]
         if not is_proven(current, nonce, request, signature):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_PROOF_INVALID",
                 f"the signature is not by the key of the certificate of {identity.principal}",
             )
@@ -134,7 +134,7 @@ class Renewals:
         node = client.identity.name
         binding = binding_if_active(read_binding_record(self._replica.state, node, client.domain))
         if binding is not None and encode_ec_point(key) != binding.tls_key:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_KEY_NOT_BOUND",
                 f"the keys of {node} are in its TPM, so its certificate is renewed only for the same key",
                 subject=f"nodes/{node}",
@@ -143,7 +143,7 @@ class Renewals:
     def _check_rate(self, principal: str) -> None:
         wait_s = self._issues.wait_s(principal, time.monotonic())
         if wait_s > 0:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
                 f"{principal} was issued {ISSUES_BURST} certificates in a row; the next one in {wait_s:.0f} s",
             )
@@ -169,7 +169,7 @@ class RenewalService(Part):
     ) -> renewal_pb2.RenewCertificateResponse:
         """Issues a certificate for the same identity and a new key.
 
-        Raises `EnrollmentRefused` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
+        Raises `EnrollmentRejected` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
         """
         if self._issuer is None or self._authenticator is None or self._renewals is None:
             raise no_authority(self._own_domain)
@@ -188,11 +188,11 @@ class RenewalService(Part):
 
 
 def check_not_superseded(facts: Facts, client: ClientIdentity) -> None:
-    """Raises `EnrollmentRefused` if the machine was replaced by a new enrollment but still has its key."""
+    """Raises `EnrollmentRejected` if the machine was replaced by a new enrollment but still has its key."""
     identity = client.identity
-    last = certificate_of(facts, identity.domain, identity.name)
+    last = read_issued_certificate(facts, identity.domain, identity.name)
     if last and client.not_before < parse_der(last).not_valid_before_utc:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "RENEWAL_SUPERSEDED",
             f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
             "have a token made for it",
@@ -214,11 +214,11 @@ def no_authority(domain: str) -> ServiceError:
 
 
 def key_in(request: bytes) -> EllipticCurvePublicKey:
-    """Returns the key in a certificate request. Raises `RequestRefused`."""
+    """Returns the key in a certificate request. Raises `CertificateRequestRejected`."""
     try:
         return requested_key(request)
     except CertificateRefused as error:
-        raise RequestRefused(error) from error
+        raise CertificateRequestRejected(error) from error
 
 
 def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:

@@ -13,8 +13,8 @@ from copy import deepcopy
 from cryptography import x509
 
 from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.enrollment.enrollments import certificate_of
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.enrollments import read_issued_certificate
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import exists
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, trust_key, trust_of
 from controller.fleet.twin.domain import is_known
@@ -62,14 +62,14 @@ def draft_replacement(
     token_id: str,
     reason: str,
 ) -> None:
-    """Drafts the change to a new `signing_key` and `ca` for the controller of `domain`. Raises `EnrollmentRefused`."""
+    """Drafts the change to a new `signing_key` and `ca` for the controller of `domain`. Raises `EnrollmentRejected`."""
     state, controller = proposal.state, controller_id_of(domain)
     if why := why_not_replaceable(state, domain, proposal.identity.domain):
-        raise EnrollmentRefused("REPLACEMENT_REJECTED", why, domain=domain)
+        raise EnrollmentRejected("REPLACEMENT_REJECTED", why, domain=domain)
     trust = trust_of(proposal, domain) or DomainTrust.of(CertificateAuthority(domain=domain))
     old_cas = (*map(key_hash_of, trust.certificates), *trust.withdrawn)
     if state.keys.knows(controller, key_id_of(signing_key)) or key_hash_of(ca) in old_cas:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
             f"{controller} has used one of these keys before; join with an empty data directory, and with a new "
             "--ca-key if you use one",
@@ -123,7 +123,7 @@ async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
                 continue
             if is_bound_to_certificate(facts, replica.revocations, each, node):
                 _add(report.recoverable_nodes, node)
-            elif pinned_key(facts, each, node) or certificate_of(facts, domain, node):
+            elif pinned_key(facts, each, node) or read_issued_certificate(facts, domain, node):
                 _add(report.nodes_to_enroll, node)
     return report
 

@@ -20,7 +20,7 @@ from controller.eventlog.membership import Membership
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts
 from controller.pki.issuing import Issuer
 from controller.replica.configured_log import membership_of
@@ -103,7 +103,7 @@ class ReplicaAdmission:
     async def admit(
         self, request: join_pb2.JoinReplicaRequest, source: str
     ) -> AsyncGenerator[join_pb2.JoinReplicaResponse, None]:
-        """Yields the backup. Raises `EnrollmentRefused`, `InvalidField`, `WrongState`, `ServiceError`, `LogError`."""
+        """Yields the backup. Raises `EnrollmentRejected`, `InvalidField`, `WrongState`, `ServiceError`, `LogError`."""
         replica, journal = self._replica, self._replica.journal()
         record, is_repeat = self._redeem(replica.state, request)
         newcomer, etcd = self._newcomer(request, record.spec.name), shared_etcd_of(replica)
@@ -148,14 +148,14 @@ class ReplicaAdmission:
     def _redeem(
         self, facts: Facts, request: join_pb2.JoinReplicaRequest
     ) -> tuple[tokens.Record, bool]:
-        """Raises `EnrollmentRefused`. A repeat gets the present keys, so it ends with the token's life."""
-        presented, now_ms = tokens.read(request.token), wall_clock_ms()
+        """Raises `EnrollmentRejected`. A repeat gets the present keys, so it ends with the token's life."""
+        presented, now_ms = tokens.parse_token(request.token), wall_clock_ms()
         request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
-        record = tokens.required_record(facts, presented, self._own_domain, _KIND)
+        record = tokens.authenticate_token(facts, presented, self._own_domain, _KIND)
         record, is_repeat = tokens.redeem(record, presented, request_hash, now_ms)
         if not tokens.is_revocable(record, now_ms):
-            tokens.check_open(record, presented, now_ms)
-            raise tokens.used_up(record, presented)
+            tokens.check_active(record, presented, now_ms)
+            raise tokens.used_up_error(record, presented)
         return record, is_repeat
 
     def _newcomer(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
@@ -178,10 +178,10 @@ class ReplicaAdmission:
     async def _check_place(
         self, etcd: EtcdReplicas, newcomer: replica_pb2.Replica, *, is_repeat: bool
     ) -> None:
-        """Raises `EnrollmentRefused` if its name or an address is taken, and `ServiceError` if it must wait."""
+        """Raises `EnrollmentRejected` if its name or an address is taken, and `ServiceError` if it must wait."""
         replicas = await ReplicaDirectory(self._replica).read()
         if is_repeat and newcomer.id not in replicas:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_USED", f"the token has admitted {newcomer.id}, which is deleted now"
             )
         members = await etcd.members() if newcomer.member_address else {}
@@ -193,7 +193,7 @@ class ReplicaAdmission:
             if each == newcomer and not is_live:
                 continue
             if each.id == newcomer.id or wanted & {each.address, each.member_address}:
-                raise EnrollmentRefused(
+                raise EnrollmentRejected(
                     "ENROLLMENT_NAME_TAKEN",
                     f"replica {each.id} at {each.address} has this id or address; if it is gone for good, run "
                     f"`souverixctl delete replica {each.id}`",
@@ -211,7 +211,7 @@ class ReplicaAdmission:
         source: str,
     ) -> None:
         """Drafts the use of the token. A repeat is audited, too: each time, the keys leave this host."""
-        presented = tokens.read(request.token)
+        presented = tokens.parse_token(request.token)
         principal, (record, is_repeat) = f"token:{presented.id}", self._redeem(proposal, request)
         if not is_repeat:
             proposal.write(

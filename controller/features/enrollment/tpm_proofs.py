@@ -6,7 +6,7 @@ import hmac
 
 from google.protobuf.message import DecodeError
 
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.twin.fields import check_id, check_text
 from souverix.agent.v1 import join_pb2
 from souverix.tpm.credentials import make_credential
@@ -26,7 +26,7 @@ MAX_RUN_BYTES = 128
 class Claim:
     """An encoded `TpmClaim` whose keys have the right attributes. Nothing of it is proved before `verify`.
 
-    Raises `EnrollmentRefused`, `InvalidWrite`.
+    Raises `EnrollmentRejected`, `InvalidWrite`.
     """
 
     def __init__(self, encoded: bytes) -> None:
@@ -54,7 +54,7 @@ class Claim:
         return [join_pb2.TpmCredential(blob=blob, encrypted_seed=seed) for blob, seed in made]
 
     def verify(self, challenge_key: bytes, proof: join_pb2.EnrollByTpmRequest) -> None:
-        """Raises `EnrollmentRefused` unless all keys are in one TPM. The caller checks that the nonce is fresh."""
+        """Raises `EnrollmentRejected` unless all keys are in one TPM. The caller checks that the nonce is fresh."""
         secrets = self._secrets(challenge_key, proof.nonce)
         if not hmac.compare_digest(b"".join(proof.activated), b"".join(secrets)):
             raise _wrong("it has not activated the credential of each endorsement key")
@@ -86,5 +86,5 @@ def _key(data: bytes, kind: KeyKind) -> Public:
         raise _wrong(str(error)) from error
 
 
-def _wrong(why: str) -> EnrollmentRefused:
-    return EnrollmentRefused("TPM_PROOF_INVALID", f"the proof of the TPM is refused: {why}")
+def _wrong(why: str) -> EnrollmentRejected:
+    return EnrollmentRejected("TPM_PROOF_INVALID", f"the proof of the TPM is refused: {why}")

@@ -23,11 +23,21 @@ from controller.features.enrollment.tpm_proofs import Claim
 from controller.fleet.attestation.bindings import binding_if_active, read_binding_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.enrollments import OpenCounts, Record, queue_of, subject_of_tpm
-from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
-from controller.fleet.enrollment.hardware import listed, manufacturer_of
-from controller.fleet.enrollment.stages import Stage, stage_at
-from controller.fleet.enrollment.tpm_admission import Applicant, Site, TpmAdmission, Verdict
+from controller.fleet.enrollment.enrollments import (
+    EnrollmentIndex,
+    Record,
+    select_queue,
+    tpm_enrollment_subject,
+)
+from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
+from controller.fleet.enrollment.hardware import find_listing, find_manufacturer
+from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
+from controller.fleet.enrollment.tpm_admission import (
+    TpmAdmission,
+    TpmAdmissionContext,
+    TpmAdmissionDecision,
+    TpmApplicant,
+)
 from controller.fleet.facts import Facts, exists, home_of, resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
@@ -66,7 +76,7 @@ class TpmEnrollments(Part):
         replica: Replica,
         issuer: Issuer,
         authenticator: CertificateAuthenticator,
-        waiting: Callable[[], OpenCounts],
+        waiting: Callable[[], EnrollmentIndex],
         links: Links,
     ) -> None:
         super().__init__(replica)
@@ -80,7 +90,7 @@ class TpmEnrollments(Part):
         self._changes = Attempts(ISSUES_PER_S, CHANGES_BURST)
 
     def begin(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
-        """Returns a challenge. Raises `EnrollmentRefused`, `InvalidWrite`, and `JournalClosed` on a standby."""
+        """Returns a challenge. Raises `EnrollmentRejected`, `InvalidWrite`, and `JournalClosed` on a standby."""
         self._replica.journal()
         nonce = self._nonces.issue(os.urandom(RANDOM_BYTES), wall_clock_ms())
         credentials = Claim(claim).credentials(self._challenge_key, nonce)
@@ -91,7 +101,7 @@ class TpmEnrollments(Part):
     ) -> join_pb2.EnrollByTpmResponse:
         """Verifies a proof, and binds its keys or lets it wait.
 
-        Raises `EnrollmentRefused`, `ClientRejected`, `ServiceError`, and the errors of issuer and journal.
+        Raises `EnrollmentRejected`, `ClientRejected`, `ServiceError`, and the errors of issuer and journal.
         """
         journal, claim = self._replica.journal(), Claim(request.claim)
         applicant = self._proved(claim, request, source)
@@ -105,10 +115,12 @@ class TpmEnrollments(Part):
             )
         return join_pb2.EnrollByTpmResponse(pending=self._pending(record))
 
-    def _proved(self, claim: Claim, request: join_pb2.EnrollByTpmRequest, source: str) -> Applicant:
+    def _proved(
+        self, claim: Claim, request: join_pb2.EnrollByTpmRequest, source: str
+    ) -> TpmApplicant:
         try:
             self._nonces.check(request.nonce, wall_clock_ms())
-        except EnrollmentRefused as error:
+        except EnrollmentRejected as error:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
                 "TPM_CHALLENGE_UNKNOWN",
@@ -121,19 +133,19 @@ class TpmEnrollments(Part):
             check_not_lapsed(self._replica, said.token)
         manufacturers = {}
         for key, offered in zip(claim.endorsement_keys, said.endorsement_keys, strict=True):
-            entry = listed(self._state, self._own_domain, key.fingerprint)
+            entry = find_listing(self._state, self._own_domain, key.fingerprint)
             domain = entry.domain if entry is not None else self._own_domain
-            manufacturers[key.fingerprint] = manufacturer_of(
+            manufacturers[key.fingerprint] = find_manufacturer(
                 self._state, domain, offered.certificate, key.key, wall_clock_ms()
             )
-        return Applicant(
+        return TpmApplicant(
             manufacturers,
             said.attestation_key,
             claim.tls_key.point,
             claim.secrets_key.point,
             said.node,
             self._has_agent_key(said, request) or self._has_certificate(said, request),
-            tokens.read(said.token) if said.token else None,
+            tokens.parse_token(said.token) if said.token else None,
             source,
             said.run,
         )
@@ -157,7 +169,7 @@ class TpmEnrollments(Part):
         except KeyNotBound as refusal:
             if binding_if_active(read_binding_record(self._state, said.node, self._own_domain)):
                 client = refusal.client
-        except (ClientRejected, EnrollmentRefused):
+        except (ClientRejected, EnrollmentRejected):
             return False  # A list or a token may admit the machine without it.
         return (
             client is not None
@@ -169,21 +181,21 @@ class TpmEnrollments(Part):
             )
         )
 
-    def _decide(self, facts: Facts, applicant: Applicant, now_ms: int) -> Verdict:
+    def _decide(self, facts: Facts, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
         """Returns the verdict, if there is room and authority for it."""
         check_authority_known(self._replica)
         lists_node = partial(self._open_counts().is_listed, self._own_domain)
-        site = Site(
+        site = TpmAdmissionContext(
             self._own_domain, self._replica.revocations, self._is_open, lists_node, self._is_heard
         )
         verdict = TpmAdmission(facts, site, applicant, now_ms).verdict()
         record = verdict.record
-        if record.stage == int(Stage.PENDING):
-            earlier, queue = self._recorded(facts, record), queue_of(record)
+        if record.stage == int(EnrollmentStage.PENDING):
+            earlier, queue = self._recorded(facts, record), select_queue(record)
             has_place = (
                 earlier
-                and stage_at(earlier, now_ms) is Stage.PENDING
-                and queue_of(earlier) == queue
+                and stage_at(earlier, now_ms) is EnrollmentStage.PENDING
+                and select_queue(earlier) == queue
             )
             if (
                 not has_place
@@ -212,12 +224,14 @@ class TpmEnrollments(Part):
         )
 
     def _recorded(self, facts: Facts, record: Record) -> Record | None:
-        return ENROLLMENT.read(facts, self._own_domain, subject_of_tpm(record.tpm.endorsement_key))
+        return ENROLLMENT.read(
+            facts, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key)
+        )
 
     def _needs_certificate(self, record: Record) -> bool:
         """A machine whose reply was lost gets the same certificate again, while that serves."""
         if not record.certificate:
-            return record.stage == int(Stage.ISSUED)
+            return record.stage == int(EnrollmentStage.ISSUED)
         leaf = parse_der(record.certificate)
         is_valid = leaf.not_valid_before_utc <= self._issuer.now() < leaf.not_valid_after_utc
         return (
@@ -235,7 +249,7 @@ class TpmEnrollments(Part):
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 
-    def _draft(self, proposal: Proposal, applicant: Applicant, claim: Claim) -> Record:
+    def _draft(self, proposal: Proposal, applicant: TpmApplicant, claim: Claim) -> Record:
         """Decides again, since other commits may have come between, and writes all in one commit."""
         verdict = self._decide(proposal, applicant, proposal.wall_ms)
         record, domain, key = verdict.record, self._own_domain, claim.tls_key.p256_key
@@ -253,7 +267,7 @@ class TpmEnrollments(Part):
             context = WriteContext(proposal, principal, False)
             _draft_binding(context, verdict, verdict.binding, applicant)
         if record != self._recorded(proposal, record):
-            subject = subject_of_tpm(record.tpm.endorsement_key)
+            subject = tpm_enrollment_subject(record.tpm.endorsement_key)
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
             action = "certificate.enrolled" if record.certificate else "enrollment.requested"
             if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
@@ -265,17 +279,17 @@ class TpmEnrollments(Part):
         return record
 
     def _pending(self, record: Record) -> join_pb2.EnrollmentPending:
-        """Raises `EnrollmentRefused` for a clone."""
+        """Raises `EnrollmentRejected` for a clone."""
         tpm = record.tpm
         if tpm.case == tpm_pb2.TPM_CASE_CLONE:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "TPM_CLONE",
                 f"this machine has a copy of the disk of {tpm.node}, which runs elsewhere with its own TPM; delete "
                 "the state directory here, and enroll this machine under a name of its own",
                 subject=f"nodes/{tpm.node}",
             )
         waited_s = wall_clock_ms() // 1000 - record.request_time.seconds
-        name = f"{self._own_domain}/{subject_of_tpm(tpm.endorsement_key).partition('/')[2]}"
+        name = f"{self._own_domain}/{tpm_enrollment_subject(tpm.endorsement_key).partition('/')[2]}"
         return join_pb2.EnrollmentPending(
             retry_after=Duration(seconds=min(max(waited_s // 10, FIRST_RETRY_S), LAST_RETRY_S)),
             expire_time=record.expire_time,
@@ -286,9 +300,9 @@ class TpmEnrollments(Part):
 
 def _draft_binding(
     context: WriteContext,
-    verdict: Verdict,
+    verdict: TpmAdmissionDecision,
     binding: tpm_pb2.TpmBinding,
-    applicant: Applicant,
+    applicant: TpmApplicant,
 ) -> None:
     """Binds the keys. Creates the node, or gives up the agent's key if the machine does not have it."""
     proposal, domain, subject = context.proposal, verdict.domain, f"nodes/{verdict.record.tpm.node}"

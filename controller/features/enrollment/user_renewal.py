@@ -9,7 +9,7 @@ from cryptography import x509
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.features.enrollment.renewal import Renewals, no_authority
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
 from souverix.trust.authority import LEAF_LIFETIMES, issue_time
@@ -34,12 +34,12 @@ class UserRenewal(Part):
     async def renew_user_certificate(
         self, request: enrollment_pb2.RenewUserCertificateRequest, caller: Caller
     ) -> enrollment_pb2.RenewUserCertificateResponse:
-        """Issues a certificate for the caller and a new key. Raises `EnrollmentRefused`, `ServiceError`."""
+        """Issues a certificate for the caller and a new key. Raises `EnrollmentRejected`, `ServiceError`."""
         if self._authenticator is None or self._renewals is None:
             raise no_authority(self._own_domain)
         client = current_client()
         if client is None or client.identity.kind is not Kind.USER:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "RENEWAL_NOT_A_USER", f"{caller.principal} has not shown the certificate of a user"
             )
         self._renewals.check_due(client)

@@ -48,11 +48,11 @@ class UserAdmission:
         """Returns the certificate for a token. Raises `EnrollmentRefused`, `JournalClosed`."""
         if self._is_first_token_due:
             raise JournalClosed("the new federation is not in the log yet")
-        presented, key = tokens.read(request.token), key_in(request.request)
+        presented, key = tokens.parse_token(request.token), key_in(request.request)
         domain, kind = self._own_domain, enrollment_pb2.ENROLLMENT_KIND_USER
 
         def decide(proposal: Proposal) -> bytes:
-            record = tokens.required_record(proposal, presented, domain, kind)
+            record = tokens.authenticate_token(proposal, presented, domain, kind)
             record, is_repeat = tokens.redeem(
                 record, presented, public_key_hash(key), proposal.wall_ms
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.enrollment.enrollments import OpenCounts
+from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.replica.replica import Replica
 
 
@@ -13,13 +13,13 @@ class WaitingCounter:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._counts: OpenCounts | None = None
+        self._counts: EnrollmentIndex | None = None
         self._listening = contextlib.ExitStack()
 
-    def get(self) -> OpenCounts:
+    def get(self) -> EnrollmentIndex:
         """Returns the counts: made on the first call, and kept up to date after that."""
         if self._counts is None:
-            self._counts = OpenCounts(self._replica.state)
+            self._counts = EnrollmentIndex(self._replica.state)
             self._listening.enter_context(self._replica.changes.listen(self._counts.note))
         return self._counts
 

@@ -13,7 +13,7 @@ from controller.auth.bound_keys import check_bound_key
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
@@ -51,7 +51,7 @@ class Wipes(Part):
         self._authenticator = authenticator
 
     def order(self, certificate: bytes) -> str:
-        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRejected`,
+        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRejected`, `ClientRejected`,
         and `JournalClosed` on a replica that is not the leader.
         """
         self._replica.journal()
@@ -70,7 +70,7 @@ class Wipes(Part):
             if departing.order != request.order or not is_signed_by_tls_key(
                 public_key, message, request.signature
             ):
-                raise EnrollmentRefused(
+                raise EnrollmentRejected(
                     "WIPE_PROOF_INVALID",
                     f"{departing.principal} did not sign that it has carried out this order",
                 )
@@ -147,5 +147,5 @@ def _is_open(facts: Facts, departing: _DepartingNode) -> bool:
     return recorded is not None and recorded.wipe_not_confirmed
 
 
-def _not_ordered(principal: str) -> EnrollmentRefused:
-    return EnrollmentRefused("WIPE_NOT_REQUESTED", f"{principal} is not to wipe itself")
+def _not_ordered(principal: str) -> EnrollmentRejected:
+    return EnrollmentRejected("WIPE_NOT_REQUESTED", f"{principal} is not to wipe itself")

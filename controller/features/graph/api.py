@@ -19,7 +19,7 @@ from controller.features.graph.reads import GraphReads
 from controller.features.graph.watches import GraphWatch
 from controller.fleet.edges import (
     declared_edge,
-    read_all,
+    load_declared_edges,
 )
 from controller.fleet.facts import Facts, home_of, state_of
 from controller.fleet.resource import ResourceKind
@@ -125,7 +125,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         facts = await everything_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         nodes = await self._selection(request, domains, sees)
-        reads = GraphReads(facts, read_all(facts), freshness, sees, nodes=nodes)
+        reads = GraphReads(facts, load_declared_edges(facts), freshness, sees, nodes=nodes)
         return reads.surroundings_of(request)
 
     async def get_grouped_graph(
@@ -139,7 +139,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             facts = await everything_at(replica, domains, past_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
             freshness = freshness_at(replica, facts, past_time_ms(request))
-            reads, pending = GraphReads(facts, read_all(facts), freshness, sees), 0
+            reads, pending = GraphReads(facts, load_declared_edges(facts), freshness, sees), 0
         else:
             nodes = await select_nodes(replica, request, domains)
             reads, pending = self._reads(sees), replica.nodes.freshness().pending

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from controller.features.graph.surroundings import Surroundings
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.edges import owner_of
+from controller.fleet.edges import declaring_domain
 from controller.fleet.facts import Facts, authority_in, domains_of, state_of, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
@@ -92,7 +92,7 @@ class EdgeEvaluator:
     def _end(self, edge: Edge, vertex: str) -> Condition:
         if not self.surroundings.exists(vertex):
             is_from_above = not authority_in(self.facts).is_within(
-                owner_of(edge), self.freshness.own_domain
+                declaring_domain(edge), self.freshness.own_domain
             )
             if is_from_above and not domains_of(self.facts, vertex):  # It may be a neighbour's.
                 return Condition(Health.UNKNOWN, f"{vertex} is not known here")

@@ -11,7 +11,7 @@ from functools import cache
 from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
-from controller.fleet.edges import DeclaredEdges, owner_of
+from controller.fleet.edges import DeclaredEdges, declaring_domain
 from controller.fleet.facts import Facts, authority_in, domains_of, state_of
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.node import NodeAt, find_node
@@ -163,7 +163,9 @@ class Surroundings:
         return (
             edge
             for edge in edges
-            if edge.type in types and self._sees(owner_of(edge)) and not self.ambiguous_end(edge)
+            if edge.type in types
+            and self._sees(declaring_domain(edge))
+            and not self.ambiguous_end(edge)
         )
 
     def ambiguous_end(self, edge: Edge) -> str:
@@ -171,7 +173,7 @@ class Surroundings:
 
         Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
         """
-        holder = owner_of(edge)
+        holder = declaring_domain(edge)
         for end in (edge.start, edge.end):
             domains = domains_of(self._facts, end)
             if domains and not any(self._authority.is_within(each, holder) for each in domains):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from controller.features.lifecycle.rule_breaches import RuleBreaches
-from controller.fleet.domain_rules import quarantine_rules_in
+from controller.fleet.domain_rules import effective_quarantine_rules
 from controller.fleet.facts import Facts, conflicted
 from controller.fleet.lifecycle.evidence import facts_of
 from controller.fleet.lifecycle.quarantine import Breach, quarantine
@@ -68,7 +68,9 @@ class QuarantineReconciler(Reconciler[str]):
     def _requeue_all(self) -> None:
         if self._rules is None:
             domains = filter(self.decides, self.state.authority.records)
-            domain_rules = ((domain, quarantine_rules_in(self.state, domain)) for domain in domains)
+            domain_rules = (
+                (domain, effective_quarantine_rules(self.state, domain)) for domain in domains
+            )
             self._rules = {domain: rules for domain, rules in domain_rules if rules is not None}
         if not self._rules:
             # Nothing is measured meanwhile.
@@ -101,7 +103,7 @@ class QuarantineReconciler(Reconciler[str]):
         if node_at is None or breach is None or not self.decides(node_at.home.domain):
             return None
         key = Key(node_at.home.domain, subject, LIFECYCLE)
-        rules = quarantine_rules_in(facts, key.domain)
+        rules = effective_quarantine_rules(facts, key.domain)
         now_ms = wall_clock_ms()
         node_facts = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
         if rules is None or node_facts is None or conflicted(facts, [(key, facts.siblings(key))]):

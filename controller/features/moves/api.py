@@ -20,7 +20,7 @@ from controller.features.moves.blockers import (
 from controller.features.moves.effects import NodeChange, NodeChanges, effects, released_policies
 from controller.features.moves.progress import absent_nodes, move_message
 from controller.features.moves.slices import over_nodes
-from controller.fleet.domain_rules import approval_domain_of
+from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import check_id, check_text
@@ -264,7 +264,9 @@ class MoveMethods(Part):
         yield from found
         if unable:
             yield left_behind(unable)
-        demanding = approval_domain_of(state, move.source) or approval_domain_of(state, move.parent)
+        demanding = find_approval_domain(state, move.source) or find_approval_domain(
+            state, move.parent
+        )
         if demanding and any(
             each.field.endswith(("target_version", "updater")) for each in changes
         ):

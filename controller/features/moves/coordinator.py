@@ -8,7 +8,7 @@ from functools import partial
 from controller.features.moves.blockers import MAX_NAMED
 from controller.features.moves.slices import over_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
-from controller.fleet.domain_rules import approval_domain_of
+from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import some_of
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import exempted
@@ -73,7 +73,7 @@ class MoveCoordinator(Reconciler[int]):
 
     def _exempt_revisions(self, proposal: Proposal, move: DomainMove) -> None:
         """Keeps the moved domain's own policies in effect under the approval requirement of its new parent."""
-        if not approval_domain_of(self.state, move.parent):
+        if not find_approval_domain(self.state, move.parent):
             return
         for history in histories_in(self.state, move.source):
             for revision in dict.fromkeys(filter(None, (history.stable, history.baseline))):

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from controller.features.moves.blockers import MAX_NAMED, lives_in
 from controller.fleet.desired.effective import (
-    PolicyAt,
-    declared_in,
+    PolicyAtRevision,
     effective_state,
-    policies_along,
+    list_declared_fields,
+    policies_on_path,
 )
-from controller.fleet.domain_rules import demanding_approval, path_to
+from controller.fleet.domain_rules import domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.revisions.history import histories_along
@@ -53,7 +53,7 @@ def released_policies(state: State, move: DomainMove) -> list[str]:
     """Returns the policies ("domain/id") that await approval in the source, if the move ends its requirement."""
     kept = [*path_to(state, move.ancestor), move.source]
     departed = [each for each in path_to(state, move.source) if each not in kept]
-    if not demanding_approval(state, departed):
+    if not domains_requiring_approval(state, departed):
         return []
     return [
         f"{each.owner}/{each.policy}"
@@ -67,9 +67,9 @@ class NodeChanges:
 
     def __init__(self, state: State, move: DomainMove) -> None:
         self._source = move.source
-        self._before = policies_along(state, move.source)
+        self._before = policies_on_path(state, move.source)
         own = [each for each in self._before if each.domain == move.source]
-        self._after: list[PolicyAt] = [*policies_along(state, move.parent), *own]
+        self._after: list[PolicyAtRevision] = [*policies_on_path(state, move.parent), *own]
 
     def of(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
         """Yields the changes of some nodes."""
@@ -80,7 +80,7 @@ class NodeChanges:
                 effective_state(facts, self._source, subject, along).desired
                 for along in (self._before, self._after)
             )
-            for field in dict.fromkeys((*declared_in(old), *declared_in(new))):
+            for field in dict.fromkeys((*list_declared_fields(old), *list_declared_fields(new))):
                 was, will = (getattr(field.holder_in(each), field.name) for each in (old, new))
                 if was != will:
                     values = f"{was or 'none'} -> {will or 'none'}" if isinstance(was, str) else ""

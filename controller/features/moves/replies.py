@@ -14,7 +14,7 @@ from controller.features.moves.certificates import (
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.features.moves.slices import over_nodes
 from controller.fleet import recovery
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.replica.children import why_successor_taken
 from controller.replica.directory import ReplicaDirectory
@@ -88,7 +88,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             return None
         try:
             return await step(move)
-        except (WrongState, AuthorityNotHeld, TrustError) as error:
+        except (WrongState, CaUnavailable, TrustError) as error:
             problem = str(error)[:MAX_TEXT_CHARACTERS]
             # What follows the colon may change with each try.
             if problem.partition(":")[0] == given.problem.partition(":")[0]:
@@ -96,7 +96,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
             return partial(moves.reply, move=move, answer=MoveReply(problem=problem))
 
     async def _offer(self, move: DomainMove) -> Answer:
-        """Raises `WrongState`, `AuthorityNotHeld`, `TrustError`."""
+        """Raises `WrongState`, `CaUnavailable`, `TrustError`."""
         recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
         if taken := why_successor_taken(self.state, move):
             raise WrongState(f"{taken}: cancel the move, and choose another id")
@@ -114,7 +114,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
     async def _close(self, move: DomainMove) -> Answer:
         """Tries everything that the successor will need, because there is no way back later.
 
-        Raises `WrongState`, `AuthorityNotHeld`, `TrustError`.
+        Raises `WrongState`, `CaUnavailable`, `TrustError`.
         """
         for blocker in self._blockers(move, self.replica.steady_clock.now_ms()):
             raise WrongState(blocker)

@@ -16,7 +16,7 @@ from pathlib import Path
 from controller.config.moved import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import controller_chain, successor_authority
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.trust import trust_key
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
@@ -76,7 +76,7 @@ class Switch:
                 changed.clear()
                 try:
                     await self._follow()
-                except (OSError, TrustError, AuthorityNotHeld, ConfigError) as error:
+                except (OSError, TrustError, CaUnavailable, ConfigError) as error:
                     _log.error("failed to follow a move", extra={"error": str(error)})
                     await asyncio.sleep(RETRY_S)
                 else:

@@ -13,10 +13,10 @@ from controller.fleet.desired.effective import (
     Contribution,
     EffectiveState,
     GovernedField,
-    PolicyAt,
+    PolicyAtRevision,
 )
-from controller.fleet.desired.sources import contributions_by_key, deciding
-from controller.fleet.documents import Keys, is_within, leaves
+from controller.fleet.desired.sources import contributions_by_key, winning_contributions
+from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.facts import some_of
 
@@ -67,7 +67,7 @@ def causes_of(effective: EffectiveState, path: str) -> Iterator[Cause]:
 
 def _causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[Cause]:
     contributions = effective.contributions[field]
-    decided = deciding(contributions, keys)
+    decided = winning_contributions(contributions, keys)
     keys_of: dict[str, list[str]] = {}
     for path, contribution in sorted(decided.items()):
         keys_of.setdefault(contribution.source, []).append(format_path(path))
@@ -94,7 +94,7 @@ def _overriding(
     contribution: Contribution, stronger: Sequence[Contribution], keys: Keys
 ) -> Contribution | None:
     """Returns the strongest contribution that overrides `contribution` under `keys`, or None."""
-    own = list(leaves(contribution.value)) if isinstance(contribution.value, Struct) else [()]
+    own = list(leaf_paths(contribution.value)) if isinstance(contribution.value, Struct) else [()]
     own = [max(each, keys, key=len) for each in own if _overlap(each, keys)]
     if not (own or keys):
         own = [()]
@@ -128,7 +128,7 @@ def _overlap(one: Keys, other: Keys) -> bool:
     return is_within(one, other) or is_within(other, one)
 
 
-def _precedence_reason(winner: PolicyAt, other: PolicyAt) -> str:
+def _precedence_reason(winner: PolicyAtRevision, other: PolicyAtRevision) -> str:
     """Returns why `winner` wins over `other`, where both policies apply to a node and set the same field."""
     if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
         return "it is enforced"

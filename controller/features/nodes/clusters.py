@@ -10,7 +10,7 @@ from functools import cache
 import numpy as np
 
 from controller.auth.authorizer import DomainVisibility
-from controller.fleet.edges import owner_of
+from controller.fleet.edges import declaring_domain
 from controller.fleet.twin.domain import is_known
 from controller.fleet.vertices import NODES, id_of
 from controller.readmodel.columns import NodeColumns
@@ -54,7 +54,7 @@ async def members_of(replica: Replica, clusters: Iterable[str], sees: DomainVisi
         for number, edge in enumerate(edges.memberships(waiting.pop()), 1):
             if number % MEMBERS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            if not sees(owner_of(edge)):
+            if not sees(declaring_domain(edge)):
                 continue
             member = id_of(edge.start)
             if edge.start.startswith(f"{NODES}/"):

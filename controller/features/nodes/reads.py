@@ -19,7 +19,7 @@ from controller.features.nodes.clusters import Members, members_of
 from controller.fleet.assignment.record import describe_steps
 from controller.fleet.assignment.resolution import resolved_release
 from controller.fleet.desired.change_rules import check_change_allowed
-from controller.fleet.desired.effective import versions_in
+from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
@@ -220,7 +220,7 @@ def whole_node(
             reason=supply_policy.coverage(node_at.home.domain, version, declared.component).message,
             component=declared.component,
         )
-    for declared, version in versions_in(effective.desired).items():
+    for declared, version in get_declared_versions(effective.desired).items():
         release = resolved_release(supply_policy, node.domain, subject, declared.component, version)
         if release is not None and release.rejection:
             node.effective_desired_state.held_back.add(

@@ -26,7 +26,11 @@ from controller.features.policies.vulnerabilities import compared, limits_below,
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.waves import check_strategy
 from controller.fleet.assignment.record import owner_of
-from controller.fleet.desired.effective import PolicyAt, policies_of, policies_of_node
+from controller.fleet.desired.effective import (
+    PolicyAtRevision,
+    list_domain_policies,
+    select_node_policies,
+)
 from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import history_of, policy_of_key
@@ -94,7 +98,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         if request.domain and not request.page_token:
             ancestors = (self._state.authority.path_of(request.domain) or ())[:-1]
             reply.inherited_from.extend(
-                each for each in ancestors if policies_of(self._state, each)
+                each for each in ancestors if list_domain_policies(self._state, each)
             )
         return reply
 
@@ -135,7 +139,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         history = history_of(state, domain, subject.partition("/")[2])
         stored = history.spec or policy_pb2.PolicySpec()
         written = (
-            PolicyAt(domain, history.policy, request.spec) if request.HasField("spec") else None
+            PolicyAtRevision(domain, history.policy, request.spec)
+            if request.HasField("spec")
+            else None
         )
 
         candidates = Candidates(state, nodes, history, written)
@@ -171,13 +177,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
     def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> Edits:
         """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""
-        tree, edits = self._state.authority, dict[str, PolicyAt | None]()
+        tree, edits = self._state.authority, dict[str, PolicyAtRevision | None]()
         for each in request.preceding:
             owner, subject = self.kind.named(each.name)
             if not (tree.is_within(domain, owner) or tree.is_within(owner, domain)):
                 continue
             check_policy_spec(each.spec)
-            policy = PolicyAt(owner, subject.partition("/")[2], each.spec)
+            policy = PolicyAtRevision(owner, subject.partition("/")[2], each.spec)
             if policy.name in edits or policy.name == request.name:
                 raise InvalidField("preceding", f"edits {policy.name} a second time")
             if len(edits) == MAX_ASSUMED_POLICIES:
@@ -212,12 +218,12 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             owner, subject = self.kind.named(policy.name)
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
-                assumed.append(PolicyAt(owner, subject.partition("/")[2], policy.spec))
+                assumed.append(PolicyAtRevision(owner, subject.partition("/")[2], policy.spec))
         effective, reply = preview(state, domain, request, assumed)
         if assumed or request.HasField("spec") or request.HasField("desired_state"):
             # A change can uncover values. An operator could do that by a write, too.
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
-            shown = policies_of_node(state, domain, request.name) if is_operator else []
+            shown = select_node_policies(state, domain, request.name) if is_operator else []
             for each in (*assumed, *(p for p in effective.policies if p not in shown)):
                 authorizer.require(Role.VIEWER, method_for_request(request), caller, each.domain)
         return reply

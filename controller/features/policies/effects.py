@@ -28,11 +28,11 @@ from controller.fleet.desired.effective import (
     Contribution,
     EffectiveState,
     GovernedField,
-    PolicyAt,
-    policies_at,
+    PolicyAtRevision,
+    policies_at_revisions,
 )
 from controller.fleet.desired.release_review import ReleaseChange
-from controller.fleet.desired.sources import deciding
+from controller.fleet.desired.sources import winning_contributions
 from controller.fleet.documents import Keys, value_at
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import is_policy
@@ -58,7 +58,7 @@ MAX_NAMED: Final = 20
 MAX_WARNINGS: Final = 20
 
 #: Policy edits by resource name. None deletes the policy.
-Edits = Mapping[str, PolicyAt | None]
+Edits = Mapping[str, PolicyAtRevision | None]
 
 
 class Access(NamedTuple):
@@ -89,7 +89,7 @@ class Effects:
         self,
         state: State,
         name: str,
-        written: PolicyAt | None,
+        written: PolicyAtRevision | None,
         *,
         preceding: Edits,
         candidates: Candidates,
@@ -98,7 +98,7 @@ class Effects:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
         self._preceding, self._edits = preceding, {**preceding, name: written}
         self._is_staged = written is not None and written.spec.HasField("strategy")
-        self._policies: dict[Hashable, list[PolicyAt]] = {}
+        self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
         self._assignments = cache(
             partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
         )
@@ -209,11 +209,11 @@ class Effects:
 
     def _policies_with(
         self, assignments: Assignments, pins: Mapping[str, str], edits: Edits
-    ) -> list[PolicyAt]:
+    ) -> list[PolicyAtRevision]:
         """Returns the policies on a domain's path: as edited, or else as pinned, or else the current revisions."""
         key = assignments.domain, tuple(pins.items()), tuple(edits)
         if key not in self._policies:
-            policies = policies_at(
+            policies = policies_at_revisions(
                 (
                     history,
                     assignments.revision(name, pins[name]) if name in pins else history.current,
@@ -243,7 +243,7 @@ def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, K
     return {
         (each.source, field, keys)
         for field, contributions in effective.contributions.items()
-        for keys, each in deciding(contributions).items()
+        for keys, each in winning_contributions(contributions).items()
         if is_policy(each.source)
     }
 
@@ -261,9 +261,11 @@ def _overruled(name: str, effective: EffectiveState) -> Iterator[_Effect]:
         own = next((each for each in contributions if each.source == name), None)
         if own is None or own is contributions[-1]:
             continue
-        winners = deciding(contributions)
-        for keys in deciding([own]):
-            winner = winners.get(keys) or next(iter(deciding(contributions, keys).values()), own)
+        winners = winning_contributions(contributions)
+        for keys in winning_contributions([own]):
+            winner = winners.get(keys) or next(
+                iter(winning_contributions(contributions, keys).values()), own
+            )
             if winner.source != name and _value_of(winner, keys) != _value_of(own, keys):
                 path = f"{field}.{format_path(keys)}" if keys else str(field)
                 is_own = winner.source.startswith("nodes/")

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 from controller.fleet.assignment.resolution import resolved_release
 from controller.fleet.desired.effective import (
     EffectiveState,
-    PolicyAt,
+    PolicyAtRevision,
     effective_state,
-    in_precedence,
-    policies_along,
+    policies_on_path,
+    sort_by_precedence,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import labels_of
@@ -42,10 +42,12 @@ class _AssumedFacts:
         return _Unwritten(self.values[key]) if key in self.values else self.state.winner(key)
 
 
-def with_policy(state: State, policies: Sequence[PolicyAt], written: PolicyAt) -> list[PolicyAt]:
-    """Adds a policy to those of one path, or replaces its namesake. Keeps the order of `policies_along`."""
+def with_policy(
+    state: State, policies: Sequence[PolicyAtRevision], written: PolicyAtRevision
+) -> list[PolicyAtRevision]:
+    """Adds a policy to those of one path, or replaces its namesake. Keeps the order of `policies_on_path`."""
     others = (each for each in policies if each.name != written.name)
-    return in_precedence(
+    return sort_by_precedence(
         sorted([*others, written], key=lambda each: len(state.authority.path_of(each.domain) or ()))
     )
 
@@ -54,7 +56,7 @@ def preview(
     state: State,
     domain: str,
     request: policy_pb2.PreviewNodeRequest,
-    policies: Sequence[PolicyAt],
+    policies: Sequence[PolicyAtRevision],
 ) -> tuple[EffectiveState, policy_pb2.PreviewNodeResponse]:
     """Returns the effective state of a node in a domain, and the reply. `policies` are those assumed on its path."""
     facts, subject = _AssumedFacts(state), request.name
@@ -62,7 +64,7 @@ def preview(
         facts.values[Key(domain, subject, NODE_SPEC)] = request.spec
     if request.HasField("desired_state"):
         facts.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
-    along = policies_along(state, domain)
+    along = policies_on_path(state, domain)
     for policy in policies:
         along = with_policy(state, along, policy)
     supply_policy = AdmissionPolicy(facts, 0)

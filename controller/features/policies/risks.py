@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
-from controller.fleet.documents import Keys, changes, value_at
+from controller.fleet.documents import Keys, changed_paths, value_at
 from controller.fleet.supply.applications import why_impossible
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade
@@ -101,7 +101,7 @@ class NodeUpdate:
                 yield f"the undeclared configuration of {name} will be replaced as a whole"
         new = self._after.components[name].configuration
         if removed := sorted(
-            k for k in changes(new, old) if _has_value(old, k) and not _has_value(new, k)
+            k for k in changed_paths(new, old) if _has_value(old, k) and not _has_value(new, k)
         ):
             yield f"values of {name} will be removed: {listed(map(format_path, removed))}"
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from controller.features.rollouts.nodes import standing_in
 from controller.features.rollouts.waves import Rows
-from controller.fleet.desired.effective import PolicyAt
+from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import PolicyHistory
 from controller.readmodel.columns import CachedPredicate, Column, Interner
@@ -33,7 +33,11 @@ class Candidates:
     """The nodes that a policy may select before or after an edit. `written` is None for a deletion."""
 
     def __init__(
-        self, state: State, nodes: LiveColumns, history: PolicyHistory, written: PolicyAt | None
+        self,
+        state: State,
+        nodes: LiveColumns,
+        history: PolicyHistory,
+        written: PolicyAtRevision | None,
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.subtree_of(history.owner)
@@ -60,7 +64,7 @@ class Candidates:
         installed = self._columns.values["installed"].values
         return {each.component for code in codes for each in installed[code]}
 
-    async def groups(self, unwritten: Collection[PolicyAt], limit: int) -> list[Rows]:
+    async def groups(self, unwritten: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
         """Returns at most `limit` groups of nodes that are equal under the stored and the `unwritten` policies.
 
         Every combination of installed versions gets a group before any gets a second one, so that the plan finds a

@@ -10,8 +10,8 @@ from controller.fleet.desired.release_review import (
     ReleaseChange,
     ReleaseReview,
     ReviewedRelease,
-    releases_of,
-    versions_named,
+    requested_versions,
+    resolve_releases,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for
@@ -79,8 +79,8 @@ async def refusals(
     after: policy_pb2.PolicySpec,
 ) -> list[str]:
     """Returns why the severity limit of the domain `owner` would reject a policy edit."""
-    old, new = (versions_named(supply_policy, owner, each) for each in (before, after))
-    return await _reasons(review, releases_of(supply_policy, owner, new - old))
+    old, new = (requested_versions(supply_policy, owner, each) for each in (before, after))
+    return await _reasons(review, resolve_releases(supply_policy, owner, new - old))
 
 
 async def limits_below(

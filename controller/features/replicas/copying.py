@@ -16,7 +16,7 @@ import grpc
 
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import AUTHORITY
 from controller.replica.additions import Item
@@ -139,7 +139,7 @@ class Copying:
         own = self._loaded_credentials()
         if own is None or self._issuer is None or self._replica.keys.store.get(AUTHORITY) is None:
             return own
-        with suppress(AuthorityNotHeld, TrustError):  # The renewal reports these.
+        with suppress(CaUnavailable, TrustError):  # The renewal reports these.
             chain = self._issuer.authority().certificates
             if chain != own.authorities:
                 key, roots = new_tls_key(), tuple(dict.fromkeys((*own.roots, chain[-1])))

@@ -20,7 +20,12 @@ from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, in_progress, step_of
 from controller.fleet.assignment.rules import choose, id_of
 from controller.fleet.assignment.states import BROKEN, NO_VERDICT, UNAVAILABLE, UNSUCCESSFUL, State
-from controller.fleet.desired.change_rules import Level, check_levels, levels_above, without_windows
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    check_levels,
+    inherited_constraints,
+    without_windows,
+)
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.revisions.history import PolicyHistory, revision_of
@@ -282,10 +287,10 @@ class RolloutNodes:
         verdict = check_levels(self._levels_of(snapshot, rows), snapshot.now_ms)
         return bool(verdict.reasons and verdict.until_ms)
 
-    def _levels_of(self, snapshot: Snapshot, rows: Rows) -> list[Level]:
+    def _levels_of(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
         values = snapshot.columns.values["constraints"].values
-        return levels_above(self._facts, self.rollout.run.domain) + [
-            Level("", node_pb2.Constraints.FromString(values[code]))
+        return inherited_constraints(self._facts, self.rollout.run.domain) + [
+            ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
 

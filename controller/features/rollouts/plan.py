@@ -9,7 +9,7 @@ import numpy as np
 
 from controller.features.rollouts.verdict import name_of, why_not_next
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
-from controller.fleet.desired.change_rules import freezes_above, levels_above
+from controller.fleet.desired.change_rules import inherited_constraints, inherited_freezes
 from controller.fleet.rollouts.strategy import budget_of, limits_of
 from controller.readmodel.filter import reads_inventory, rollout_filter
 from controller.readmodel.snapshot import Snapshot
@@ -53,9 +53,9 @@ def plan_rollout(
         if (members := by_domain.get(domain)) is None:
             continue
         levels = (
-            freezes_above(state, domain, override_domain)
+            inherited_freezes(state, domain, override_domain)
             if override_domain
-            else levels_above(state, domain)
+            else inherited_constraints(state, domain)
         )
         is_ready[members] &= is_permitted(
             snapshot, rows[members], levels, is_emergency=bool(override_domain)

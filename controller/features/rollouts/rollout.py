@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.fleet.assignment.rules import id_of
-from controller.fleet.desired.change_rules import Level, levels_above
-from controller.fleet.domain_rules import demanding_approval
+from controller.fleet.desired.change_rules import ConstraintLevel, inherited_constraints
+from controller.fleet.domain_rules import domains_requiring_approval
 from controller.fleet.facts import Facts, authority_in
 from controller.fleet.revisions.history import PolicyHistory, history_of, policy_of_key
 from controller.fleet.revisions.marks import Marks, RolloutId
@@ -62,7 +62,7 @@ class Rollout:
 class Restrictions(NamedTuple):
     """What a domain requires before its nodes change."""
 
-    levels: list[Level]
+    levels: list[ConstraintLevel]
     #: Whether the nodes' own constraints are overridden.
     is_emergency: bool = False
 
@@ -96,14 +96,14 @@ def restrictions_of(facts: Facts, rollout: Rollout, *, is_rollback: bool = False
     if job := rollout.job:
         return Restrictions(jobs.levels_for(facts, job, domain), job.emergency is not None)
     if history is None or history.target is None or is_rollback:
-        return Restrictions(levels_above(facts, domain))
+        return Restrictions(inherited_constraints(facts, domain))
     target = history.target
     return Restrictions(gates.levels_for(facts, target, domain), target.emergency is not None)
 
 
 def why_unapproved_below(facts: Facts, run: Run) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
-    for domain in demanding_approval(facts, authority_in(facts).subtree_of(run.domain)[1:]):
+    for domain in domains_requiring_approval(facts, authority_in(facts).subtree_of(run.domain)[1:]):
         if (rollout := rollout_of(facts, run._replace(domain=domain))) and rollout.unapproved:
             return rollout.unapproved
     return ""

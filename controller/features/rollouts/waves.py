@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from controller.features.commands.targets import may_be_updated
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.desired.change_rules import Level, check_levels
+from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
 from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
@@ -130,7 +130,7 @@ def is_reachable(snapshot: Snapshot, rows: Rows) -> Mask:
 def is_permitted(
     snapshot: Snapshot,
     rows: Rows,
-    levels: Sequence[Level],
+    levels: Sequence[ConstraintLevel],
     *,
     is_emergency: bool,
     obeys_windows: bool = True,

@@ -24,16 +24,16 @@ from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, State
 from controller.fleet.desired.effective import (
     EffectiveState,
     NodeDeclaration,
-    PolicyAt,
-    declared_in,
+    PolicyAtRevision,
+    get_declared_versions,
+    list_declared_fields,
     node_declaration,
-    policies_at,
-    versions_in,
+    policies_at_revisions,
 )
-from controller.fleet.desired.software import uncovered_purge
-from controller.fleet.desired.sources import deciding
+from controller.fleet.desired.software import describe_exposed_purge
+from controller.fleet.desired.sources import winning_contributions
 from controller.fleet.documents import value_at
-from controller.fleet.domain_rules import drift_correction_in, path_to
+from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import Revision, generation_of, histories_along, revision_of
@@ -60,7 +60,7 @@ class Assignments:
         self.histories = {each.name: each for each in histories_along(facts, domain)}
         #: The policies whose revision can differ between nodes.
         self.staged = {name: each for name, each in self.histories.items() if each.is_staged}
-        self._policies: dict[frozenset[tuple[str, str]], list[PolicyAt]] = {}
+        self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
         self._merged: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
 
     def of(self, subject: str) -> AssignedNode:
@@ -90,7 +90,7 @@ class Assignments:
         The result is shared between nodes and must not be modified.
         """
         if (pins_key := frozenset(pins.items())) not in self._policies:
-            self._policies[pins_key] = policies_at(
+            self._policies[pins_key] = policies_at_revisions(
                 (history, self.revision(name, pins[name]) if name in pins else history.current)
                 for name, history in self.histories.items()
             )
@@ -203,7 +203,7 @@ class AssignedNode:
         return {
             (field.component, version)
             for state in (self.effective, *previous)
-            for field, version in versions_in(state.desired).items()
+            for field, version in get_declared_versions(state.desired).items()
         }
 
     def _merge(self, replaced: Mapping[str, str]) -> EffectiveState:
@@ -291,7 +291,7 @@ class AssignedNode:
             history is None
             or history.baseline is None
             or self.pinned(policy) != history.baseline.id
-            or drift_correction_in(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
+            or effective_drift_correction(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
             or _Outcome(after, guarded={}).overriding_source(policy)
         ):
             return set()
@@ -313,7 +313,7 @@ class AssignedNode:
                 reason := why_impossible(self.report.actual, field.component, updater)
             ):
                 return reason
-        return uncovered_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
+        return describe_exposed_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
 
     def failed_components(self) -> dict[str, str]:
         """Returns the components that have not recovered from a failed step, each with the policy at fault, if any."""
@@ -348,13 +348,16 @@ class AssignedNode:
             field.component
             for field, values in after.contributions.items()
             if field.component
-            and any(each.source == policy for each in (values[-1], *deciding(values).values()))
+            and any(
+                each.source == policy
+                for each in (values[-1], *winning_contributions(values).values())
+            )
         }
         # Neither would an update to a version that overrides the revision's own.
-        own = versions_in(new.spec)
+        own = get_declared_versions(new.spec)
         overridden = {
             field.component
-            for field, version in versions_in(after.desired).items()
+            for field, version in get_declared_versions(after.desired).items()
             if field in own
             and version not in (own[field], self.report.state_of(field.component).version)
         }
@@ -403,12 +406,14 @@ class _Outcome:
     def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:
         self._effective, self.guarded = effective, guarded
         self._specs = {each.name: each.spec for each in effective.policies}
-        self._deciding = cache(lambda field, keys: deciding(effective.contributions[field], keys))
+        self._deciding = cache(
+            lambda field, keys: winning_contributions(effective.contributions[field], keys)
+        )
 
     def overriding_source(self, policy: str) -> str:
         """Returns a source that replaces one of a policy's values with another value, or an empty string."""
         effective = self._effective
-        for field in declared_in(self._specs[policy]) if policy in self._specs else ():
+        for field in list_declared_fields(self._specs[policy]) if policy in self._specs else ():
             if not field.component or (policy, field) in effective.held_back:
                 continue
             contributions = effective.contributions.get(field, ())

@@ -19,15 +19,15 @@ from controller.fleet.assignment.resolution import resolved_release
 from controller.fleet.assignment.states import State
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.change_rules import (
-    Level,
-    Verdict,
+    ChangeVerdict,
+    ConstraintLevel,
     check_change_allowed,
     check_levels,
-    freezes_above,
-    levels_above,
+    inherited_constraints,
+    inherited_freezes,
 )
 from controller.fleet.desired.effective import policy_to_follow
-from controller.fleet.domain_rules import drift_correction_in
+from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -65,7 +65,7 @@ class _Domain(NamedTuple):
 
     assignments: Assignments
     corrects_drift: bool
-    levels: list[Level]
+    levels: list[ConstraintLevel]
 
 
 class DesiredStates:
@@ -159,7 +159,7 @@ class DesiredStates:
         serialized = upcoming.SerializeToString(deterministic=True)
         return self._upcoming.setdefault(serialized, serialized)
 
-    def check_change(self, domain: str, node: str, now_ms: int) -> Verdict:
+    def check_change(self, domain: str, node: str, now_ms: int) -> ChangeVerdict:
         """Returns whether freezes and constraints allow a node to start a change."""
         return self._check_change(self._node(domain, node), now_ms)
 
@@ -196,8 +196,9 @@ class DesiredStates:
         if domain not in self._domains:
             self._domains[domain] = _Domain(
                 Assignments(self._facts, domain, self._supply_policy),
-                drift_correction_in(self._facts, domain) == domain_pb2.DRIFT_CORRECTION_CORRECT,
-                levels_above(self._facts, domain),
+                effective_drift_correction(self._facts, domain)
+                == domain_pb2.DRIFT_CORRECTION_CORRECT,
+                inherited_constraints(self._facts, domain),
             )
         return self._domains[domain]
 
@@ -226,7 +227,7 @@ class DesiredStates:
         *,
         has_begun: bool = False,
         obeys_windows: bool = True,
-    ) -> Verdict:
+    ) -> ChangeVerdict:
         # Constraints apply immediately, so they come from the desired state.
         return check_change_allowed(
             self._facts,
@@ -239,15 +240,15 @@ class DesiredStates:
             obeys_windows=obeys_windows,
         )
 
-    def _check_exemption(self, node: AssignedNode, step: Step, now_ms: int) -> Verdict | None:
+    def _check_exemption(self, node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict | None:
         """Returns the verdict for an urgent rollback or an emergency, or None for any other step."""
         if step.is_urgent:
-            return Verdict((), None)
+            return ChangeVerdict((), None)
         revision = node.assignments.revision(step.source, step.revision)
         if revision is None or revision.emergency is None:
             return None
         return check_levels(
-            freezes_above(self._facts, node.domain, revision.emergency.domain), now_ms
+            inherited_freezes(self._facts, node.domain, revision.emergency.domain), now_ms
         )
 
     def _waiting(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import owner_of
-from controller.fleet.desired.effective import GovernedField, versions_in
+from controller.fleet.desired.effective import GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.rollouts.jobs import job_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -68,7 +68,7 @@ def _declaring_domain(
     field = GovernedField(VERSION_FIELD, component)
     for state in (node.effective, node.desired):
         source = state.decided_by.get(str(field), subject)
-        if source != subject and versions_in(state.desired)[field] == version:
+        if source != subject and get_declared_versions(state.desired)[field] == version:
             return owner_of(source)
     for step in reversed(node.record.steps):
         job = job_of(node.facts, step.source) if step.command_id else None

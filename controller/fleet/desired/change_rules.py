@@ -1,7 +1,8 @@
-"""Whether a change of a node may begin: by the constraints and freezes of its domains, and by its own constraints.
+"""Decides whether a change to a node may start.
 
-All of them must allow it, and the change must be expected to end in time. An emergency overrides all constraints, and
-the freezes of the domains in which its author has a role.
+The node's own constraints and the constraints and freezes of every domain on its path must all allow the change, and
+the change must be expected to finish in time. An emergency change overrides all constraints, as well as the freezes of
+domains in which its author has a role.
 """
 
 from __future__ import annotations
@@ -20,85 +21,90 @@ from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import read_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
-#: Expected duration of an update of a node that has made none.
+#: Assumed update duration for a node that has no update history.
 DEFAULT_UPDATE_S: Final = 600
 
-#: An update that took longer was interrupted, or the node's clock was set.
+#: Longer update durations are ignored, because the update was interrupted or the node's clock was adjusted.
 MAX_UPDATE_S: Final = 12 * 3600
 
-#: Limits of the search for an allowed period. Windows that do not overlap within them count as disjoint.
+#: Limits on the search for an allowed period. Windows that do not overlap within these limits are treated as disjoint.
 MAX_AHEAD_MS: Final = 366 * 24 * 3600 * 1000
-MAX_STEPS: Final = 100
+MAX_SEARCH_STEPS: Final = 100
 
 _NEVER_MS: Final = sys.maxsize
 
 
-class Level(NamedTuple):
+class ConstraintLevel(NamedTuple):
     """The constraints and freezes that one resource imposes."""
 
     name: str
     constraints: node_pb2.Constraints
     freezes: Sequence[domain_pb2.ChangeFreeze] = ()
-    #: Why no change is allowed at any time, as a message. Empty if there is no such blocker.
+    #: A message that explains why changes are blocked indefinitely, or empty if they are not.
     blocker: str = ""
 
 
-class Span(NamedTuple):
-    """A time in which changes are allowed, in milliseconds since the epoch."""
+class AllowedPeriod(NamedTuple):
+    """A period during which changes are allowed, in milliseconds since the epoch."""
 
     begin_ms: int
     end_ms: int
 
 
-class Verdict(NamedTuple):
-    """Whether a change of a node may begin."""
+class ChangeVerdict(NamedTuple):
+    """Whether a change to a node may start."""
 
-    #: Why the change must wait, as messages. Empty if it may begin.
+    #: Human-readable reasons why the change must wait. Empty if it may start.
     reasons: tuple[str, ...]
-    #: Until when this holds, in milliseconds since the epoch. None: time alone does not change it.
+    #: When this verdict may change, in milliseconds since the epoch. None if waiting alone will not change it.
     until_ms: int | None
 
 
-def levels_above(facts: Facts, domain: str) -> list[Level]:
-    """Returns the constraints and freezes of the domains on a path, from the root down."""
+def inherited_constraints(facts: Facts, domain: str) -> list[ConstraintLevel]:
+    """Returns the constraints and freezes of a domain and its ancestors, from the root down."""
     levels = []
     for ancestor in path_to(facts, domain):
         spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
         if spec is not None and (spec.HasField("constraints") or spec.freezes):
-            levels.append(Level(f"domains/{ancestor}", spec.constraints, spec.freezes))
+            levels.append(ConstraintLevel(f"domains/{ancestor}", spec.constraints, spec.freezes))
     return levels
 
 
-def freezes_above(facts: Facts, domain: str, override_domain: str | None = None) -> list[Level]:
-    """Returns the freezes of the domains on a path, without their other constraints.
+def inherited_freezes(
+    facts: Facts, domain: str, override_domain: str | None = None
+) -> list[ConstraintLevel]:
+    """Returns the freezes of a domain and its ancestors, without their other constraints.
 
-    An emergency has an `override_domain`. It obeys only the freezes above that domain that allow no local emergencies.
+    For an emergency change, pass `override_domain`. Only the freezes of its ancestors then apply, and only if they
+    disallow local emergencies.
     """
     levels = []
     for ancestor in takewhile(lambda ancestor: ancestor != override_domain, path_to(facts, domain)):
         spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()
         freezes = [
-            each
-            for each in spec.freezes
-            if override_domain is None or not each.allows_local_emergencies
+            freeze
+            for freeze in spec.freezes
+            if override_domain is None or not freeze.allows_local_emergencies
         ]
         if freezes:
-            levels.append(Level(f"domains/{ancestor}", node_pb2.Constraints(), freezes))
+            levels.append(ConstraintLevel(f"domains/{ancestor}", node_pb2.Constraints(), freezes))
     return levels
 
 
-def without_windows(levels: Iterable[Level]) -> list[Level]:
-    """Returns what some levels demand besides their maintenance windows. Content is fetched when that is met."""
+def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
+    """Returns `levels` with the maintenance windows removed. Content is prefetched once the remaining constraints are
+    met.
+    """
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
-def check_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
-    """Returns whether some levels allow changes at this moment, whatever the node and however long they take."""
-    spans = [each for level in levels for each in _spans(level, now_ms)]
+def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdict:
+    """Checks whether `levels` allow changes at `now_ms`, ignoring node conditions and update duration."""
+    spans = [period for level in levels for period in _allowed_periods(level, now_ms)]
     reasons = tuple(reason for span, reason in spans if span.begin_ms > now_ms)
     boundaries_ms = (span.begin_ms if span.begin_ms > now_ms else span.end_ms for span, _ in spans)
     until_ms = min(boundaries_ms, default=_NEVER_MS)
-    return Verdict(reasons, None if until_ms == _NEVER_MS else until_ms)
+    return ChangeVerdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
 
 def check_change_allowed(
@@ -107,65 +113,82 @@ def check_change_allowed(
     subject: str,
     effective: EffectiveState,
     now_ms: int,
-    above: Iterable[Level] | None = None,
+    domain_levels: Iterable[ConstraintLevel] | None = None,
     *,
     has_begun: bool = False,
     obeys_windows: bool = True,
-) -> Verdict:
-    """Returns whether a change of a node may begin. `above` is the result of `levels_above`, if the caller has it.
+) -> ChangeVerdict:
+    """Checks whether a change to a node may start.
 
-    A change that `has_begun` can use a window up to its end.
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        subject: The node's subject, "nodes/{id}".
+        effective: The node's effective state, which provides its own constraints.
+        now_ms: The current time, in milliseconds since the epoch.
+        domain_levels: The domain constraints to apply. Defaults to `inherited_constraints`.
+        has_started: Whether the change is already in progress, in which case it may continue until the window closes.
+        obeys_windows: If false, maintenance windows are ignored.
     """
-    own = Level(effective.decided_by.get("constraints", ""), effective.desired.constraints)
-    levels = [*(levels_above(facts, domain) if above is None else above), own]
+    node_level = ConstraintLevel(
+        effective.decided_by.get("constraints", ""), effective.desired.constraints
+    )
+    levels = [
+        *(inherited_constraints(facts, domain) if domain_levels is None else domain_levels),
+        node_level,
+    ]
     levels = levels if obeys_windows else without_windows(levels)
     report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
-    update_s = 1 if has_begun else usual_update_s(report)
+    update_s = 1 if has_begun else estimate_update_s(report)
     reasons = [
         reason
         for level in levels
-        for span, reason in _spans(level, now_ms)
+        for span, reason in _allowed_periods(level, now_ms)
         if span.begin_ms > now_ms
     ]
-    next_span = allowed_span(levels, now_ms, update_s * 1000)
+    next_span = find_allowed_period(levels, now_ms, update_s * 1000)
     if not reasons and (next_span is None or next_span.begin_ms > now_ms):
-        reasons.append(f"an update takes {update_s / 60:.0f} minutes, and could not end in time")
+        reasons.append(
+            f"an update takes about {update_s / 60:.0f} minutes and would not finish within the allowed period"
+        )
     until_ms = None
     if reasons and next_span is not None:
         until_ms = next_span.begin_ms
     elif next_span is not None and next_span.end_ms != _NEVER_MS:
         until_ms = next_span.end_ms - update_s * 1000
     link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
-    unmet = [*_unmet(levels, report.runtime, link.mode)]
-    return Verdict((*reasons, *unmet), None if unmet else until_ms)
+    unmet = [*_unmet_conditions(levels, report.runtime, link.mode)]
+    return ChangeVerdict((*reasons, *unmet), None if unmet else until_ms)
 
 
-def allowed_span(levels: Iterable[Level], at_ms: int, needed_ms: int = 1) -> Span | None:
-    """Returns the period in which all levels allow a change that takes `needed_ms`: the one that includes `at_ms`, or
-    else the next one.
+def find_allowed_period(
+    levels: Iterable[ConstraintLevel], at_ms: int, needed_ms: int = 1
+) -> AllowedPeriod | None:
+    """Returns the first period, starting at or after `at_ms`, in which all levels allow a change that takes
+    `needed_ms`.
 
-    Returns None if there is none in the next year. Conditions that do not depend on the time are ignored.
+    Returns None if there is no such period in the next year. Only time-based constraints are considered.
     """
     last_ms = at_ms + MAX_AHEAD_MS
-    for _ in range(MAX_STEPS):
-        spans = [span for level in levels for span, _ in _spans(level, at_ms)]
-        begin_ms = max([at_ms, *(span.begin_ms for span in spans)])
+    for _ in range(MAX_SEARCH_STEPS):
+        spans = [span for level in levels for span, _ in _allowed_periods(level, at_ms)]
+        start_ms = max([at_ms, *(span.begin_ms for span in spans)])
         end_ms = min([_NEVER_MS, *(span.end_ms for span in spans)])
-        if end_ms - begin_ms >= needed_ms:
-            return Span(begin_ms, end_ms)
-        at_ms = max(begin_ms, end_ms)
+        if end_ms - start_ms >= needed_ms:
+            return AllowedPeriod(start_ms, end_ms)
+        at_ms = max(start_ms, end_ms)
         if at_ms > last_ms:
             break
     return None
 
 
-def required_battery_pct(levels: Iterable[Level]) -> int:
-    """Returns the battery charge that a change needs."""
+def required_battery_pct(levels: Iterable[ConstraintLevel]) -> int:
+    """Returns the minimum battery charge required for a change."""
     return max((level.constraints.min_battery_pct for level in levels), default=0)
 
 
-def usual_update_s(report: node_pb2.ActualState) -> int:
-    """Returns how long the updates of a node usually take: the median of those that it reports, without their soak."""
+def estimate_update_s(report: node_pb2.ActualState) -> int:
+    """Estimates a node's update duration as the median of its successful updates, excluding soak time."""
     durations_s = [
         (update.soak_start_time.seconds or update.update_time.seconds) - update.start_time.seconds
         for component in report.components
@@ -177,46 +200,48 @@ def usual_update_s(report: node_pb2.ActualState) -> int:
 
 
 def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:
-    rest = node_pb2.Constraints()
-    rest.CopyFrom(constraints)
-    rest.ClearField("maintenance_window")
-    return rest
+    remaining = node_pb2.Constraints()
+    remaining.CopyFrom(constraints)
+    remaining.ClearField("maintenance_window")
+    return remaining
 
 
-def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:
-    """Yields when each window and freeze of a level allows changes: the time that includes `at_ms`, or the next one.
+def _allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[AllowedPeriod, str]]:
+    """Yields the current or next allowed period for each of a level's windows and freezes.
 
-    The text says why a change must wait until then.
+    Each period is paired with a message that explains why a change must wait for it.
     """
     if level.blocker:
-        yield Span(_NEVER_MS, _NEVER_MS), level.blocker
-    text = level.constraints.maintenance_window
-    if text:
-        windows = read_windows(text)
+        yield AllowedPeriod(_NEVER_MS, _NEVER_MS), level.blocker
+    window_spec = level.constraints.maintenance_window
+    if window_spec:
+        windows = read_windows(window_spec)
         if windows is None:
             yield (
-                Span(_NEVER_MS, _NEVER_MS),
-                f"{level.name} has no valid maintenance window: {text!r}",
+                AllowedPeriod(_NEVER_MS, _NEVER_MS),
+                f"{level.name} has an invalid maintenance window: {window_spec!r}",
             )
         else:
-            begin, end = windows.period(datetime.fromtimestamp(at_ms / 1000, UTC))
-            span = Span(int(begin.timestamp()) * 1000, int(end.timestamp()) * 1000)
-            yield span, f"{level.name} allows changes only at {text}"
+            start, end = windows.period(datetime.fromtimestamp(at_ms / 1000, UTC))
+            span = AllowedPeriod(int(start.timestamp()) * 1000, int(end.timestamp()) * 1000)
+            yield span, f"{level.name} allows changes only during {window_spec}"
     for freeze in level.freezes:
-        begin_ms, end_ms = freeze.start_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
-        if at_ms < begin_ms:
-            yield Span(at_ms, begin_ms), ""
+        start_ms, end_ms = freeze.start_time.ToMilliseconds(), freeze.end_time.ToMilliseconds()
+        if at_ms < start_ms:
+            yield AllowedPeriod(at_ms, start_ms), ""
         elif at_ms < end_ms:
-            yield Span(end_ms, _NEVER_MS), f"{level.name} is frozen: {freeze.reason}"
+            yield AllowedPeriod(end_ms, _NEVER_MS), f"{level.name} is frozen: {freeze.reason}"
 
 
-def _unmet(
-    levels: Sequence[Level], runtime: node_pb2.RuntimeState, mode: connectivity_pb2.ConnectivityMode
+def _unmet_conditions(
+    levels: Sequence[ConstraintLevel],
+    runtime: node_pb2.RuntimeState,
+    mode: connectivity_pb2.ConnectivityMode,
 ) -> Iterator[str]:
-    """Yields the conditions that a node does not meet, apart from times."""
+    """Yields a message for each battery or connectivity constraint that the node does not meet."""
     min_pct = required_battery_pct(levels)
     if runtime.HasField("battery_pct") and runtime.battery_pct < min_pct:
-        yield f"its battery has {runtime.battery_pct} %, and a change needs {min_pct} %"
+        yield f"the battery is at {runtime.battery_pct}%, but a change requires {min_pct}%"
     is_live = mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
     if not is_live and any(level.constraints.requires_online for level in levels):
-        yield "it is not LIVE"
+        yield "the node is not LIVE"

@@ -1,13 +1,20 @@
 """Merges policies and a node's override into the node's effective state (docs/concepts/declarations.md).
 
-The constraints, and each component's version, configuration and updater, are decided separately. From the weakest to
-the strongest, the sources are:
+The constraints and each component's version, configuration and updater are resolved independently. From lowest to
+highest precedence, the sources are:
 
 1. Policies, from the root down to the node's domain.
 2. The node's override.
 3. Enforced policies, from the node's domain up to the root.
 
-Within a domain, the higher priority wins, and then the name that sorts last.
+Within a domain, the higher priority wins, and ties go to the name that sorts last.
+
+Invariant: each field takes its value from the highest-precedence source that sets it, so neither a subdomain nor a node
+can override an enforced value. By default, configurations are merged key by key as JSON merge patches (RFC 7386).
+
+For example, a global policy sets version 1.0 and {channel: 1, power: 20}, a zone policy sets version 2.0, and the
+node's override sets {power: 30}. The result is version 2.0 with {channel: 1, power: 30}. If the global policy is
+enforced, the result is version 1.0 with {channel: 1, power: 20}. This precedence order is specific to Souverix.
 
 Merging the current revisions gives the desired state. Merging the revisions that are pinned for a node gives its
 assigned state (`controller.fleet.assignment`).
@@ -22,7 +29,7 @@ from typing import Any, NamedTuple
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.configuration_drift import format_path
-from controller.fleet.documents import Keys, leaves, merge
+from controller.fleet.documents import Keys, leaf_paths, merge
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
     CONFIGURATION_FIELD,
@@ -39,14 +46,14 @@ from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 #: A declaration of desired state: a node's override, or a policy.
-Level = node_pb2.DesiredState | policy_pb2.PolicySpec
+StateDeclaration = node_pb2.DesiredState | policy_pb2.PolicySpec
 
-#: The names of the fields that are decided separately, in display order.
+#: The names of the independently resolved fields, in display order.
 GOVERNED_FIELDS = ("target_version", "configuration", "constraints", "updater")
 
 
 class GovernedField(NamedTuple):
-    """A field that is decided separately."""
+    """A desired-state field that the merge resolves independently of other fields."""
 
     #: "constraints", or a field of `ComponentSpec`.
     name: str
@@ -59,24 +66,24 @@ class GovernedField(NamedTuple):
             return self.name
         return format_path((COMPONENTS_FIELD, self.component, self.name))
 
-    def holder_in(self, level: Level) -> Any:
-        """Returns the message in `level` that contains the field. Adds the component if it is missing."""
-        return level.components[self.component] if self.component else level
+    def holder_in(self, declaration: StateDeclaration) -> Any:
+        """Returns the message in `declaration` that contains the field. Adds the component if it is missing."""
+        return declaration.components[self.component] if self.component else declaration
 
 
 _CONSTRAINTS = GovernedField("constraints")
 
-#: Declared versions that have no effect, by the declaring resource and the field.
-HeldBack = Mapping[tuple[str, GovernedField], str]
+#: Declared versions that the admission policy blocks, keyed by (declaring resource, field).
+BlockedVersions = Mapping[tuple[str, GovernedField], str]
 
 
-class PolicyAt(NamedTuple):
+class PolicyAtRevision(NamedTuple):
     """One revision of a policy, with the domain that declares the policy."""
 
     domain: str
     policy: str
     spec: policy_pb2.PolicySpec
-    #: Empty for a spec that is only previewed.
+    #: The revision ID. Empty for a preview of an unsaved spec.
     revision: str = ""
     #: When the revision took effect, in milliseconds since the epoch.
     time_ms: int = 0
@@ -97,15 +104,15 @@ class Contribution(NamedTuple):
 
     #: Name of the node or policy.
     source: str
-    level: Level
+    level: StateDeclaration
     #: A version, an updater, a document or constraints.
     value: Any
-    #: Whether `value` is a patch for the document of the weaker sources.
+    #: Whether `value` is a merge patch rather than a replacement for the lower-precedence document.
     merges: bool = False
 
     def key_paths(self) -> list[Keys]:
-        """Returns the document keys that this sets. The empty path stands for the whole field."""
-        return list(leaves(self.value)) if self.merges else [()]
+        """Returns the key paths that this contribution sets. The empty path stands for the whole field."""
+        return list(leaf_paths(self.value)) if self.merges else [()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,13 +120,13 @@ class EffectiveState:
     """The result of a merge, with the source of each field."""
 
     desired: node_pb2.DesiredState
-    #: The name of the strongest source, by field path.
+    #: The name of the highest-precedence source, by field path.
     decided_by: dict[str, str] = field(default_factory=dict)
     #: The policies that apply, from the root down.
-    policies: tuple[PolicyAt, ...] = ()
+    policies: tuple[PolicyAtRevision, ...] = ()
     #: The versions that have no effect because they have no verified artifact.
-    held_back: HeldBack = field(default_factory=dict)
-    #: The declared values of each field, from the weakest to the strongest.
+    held_back: BlockedVersions = field(default_factory=dict)
+    #: The declared values of each field, from lowest to highest precedence.
     contributions: Mapping[GovernedField, Sequence[Contribution]] = field(default_factory=dict)
 
 
@@ -134,28 +141,34 @@ class NodeDeclaration(NamedTuple):
     def matches(self, spec: policy_pb2.PolicySpec) -> bool:
         """Returns whether a policy selects the node by its tags.
 
-        A node that names a policy opts out of all other policies, except enforced ones.
+        A node that references a policy explicitly opts out of all other policies, unless they are enforced.
         """
         return (spec.enforced or not self.override.policy) and self.tags.issuperset(spec.tags)
 
-    def select(self, along: Collection[PolicyAt]) -> list[PolicyAt]:
-        """Returns the policies that match the node, and the nearest policy with the ID that the node names."""
-        named = [each for each in along if each.policy == self.override.policy][-1:]
-        return [each for each in along if each in named or self.matches(each.spec)]
+    def select(self, candidates: Collection[PolicyAtRevision]) -> list[PolicyAtRevision]:
+        """Returns the policies that match the node, plus the nearest policy with the ID that the node references."""
+        referenced_policies = [
+            policy for policy in candidates if policy.policy == self.override.policy
+        ][-1:]
+        return [
+            policy
+            for policy in candidates
+            if policy in referenced_policies or self.matches(policy.spec)
+        ]
 
     def merge(
-        self, policies: Sequence[PolicyAt], supply_policy: AdmissionPolicy | None
+        self, policies: Sequence[PolicyAtRevision], supply_policy: AdmissionPolicy | None
     ) -> EffectiveState:
         """Merges the result of `select` with the override, skipping versions that `supply_policy` does not admit."""
-        sources = _sources(policies, (self.subject, self.override))
+        sources = _order_sources(policies, (self.subject, self.override))
         held_back = {}
         enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         if supply_policy is not None and supply_policy.mode(self.domain) == enforce:
             held_back = {
-                (source, declared): version
-                for source, level in sources
-                for declared, version in versions_in(level).items()
-                if not supply_policy.admits(self.domain, version, declared.component)
+                (source, governed_field): version
+                for source, declaration in sources
+                for governed_field, version in get_declared_versions(declaration).items()
+                if not supply_policy.admits(self.domain, version, governed_field.component)
             }
         effective = _merge(sources, policies, held_back)
         effective.desired.policy = self.override.policy
@@ -169,56 +182,67 @@ def node_declaration(facts: Facts, domain: str, subject: str) -> NodeDeclaration
     return NodeDeclaration(domain, subject, frozenset(spec.tags if spec else ()), override)
 
 
-def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
-    """Returns the current revisions of all policies on a domain's path, ordered by `in_precedence`."""
-    return policies_at((each, each.current) for each in histories_along(facts, domain))
-
-
-def policies_at(revisions: Iterable[tuple[PolicyHistory, Revision | None]]) -> list[PolicyAt]:
-    """Returns policies at the given revisions, ordered by `in_precedence`. Deletions are left out."""
-    return in_precedence(
-        PolicyAt(history.owner, history.policy, history.spec_of(each), each.id, each.time_ms)
-        for history, each in revisions
-        if each is not None and not each.is_deletion
+def policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+    """Returns the current revisions of the policies of a domain and its ancestors, ordered by `sort_by_precedence`."""
+    return policies_at_revisions(
+        (history, history.current) for history in histories_along(facts, domain)
     )
 
 
-def in_precedence(policies: Iterable[PolicyAt]) -> list[PolicyAt]:
-    """Sorts the policies of each domain. The domains, which must first appear from the root down, keep their order.
+def policies_at_revisions(
+    revisions: Iterable[tuple[PolicyHistory, Revision | None]],
+) -> list[PolicyAtRevision]:
+    """Returns the policies at the given revisions, ordered by `sort_by_precedence`. Deleted policies are omitted."""
+    return sort_by_precedence(
+        PolicyAtRevision(
+            history.owner, history.policy, history.spec_of(revision), revision.id, revision.time_ms
+        )
+        for history, revision in revisions
+        if revision is not None and not revision.is_deletion
+    )
 
-    A domain's enforced policies come first, starting with the strongest. The others follow, ending with the strongest.
+
+def sort_by_precedence(policies: Iterable[PolicyAtRevision]) -> list[PolicyAtRevision]:
+    """Sorts policies within each domain. The input must list domains from the root down, and that order is preserved.
+
+    A domain's enforced policies come first, highest precedence first. Its other policies follow, highest precedence
+    last.
     """
-    by_domain: dict[str, list[PolicyAt]] = {}
+    by_domain: dict[str, list[PolicyAtRevision]] = {}
     for policy in policies:
         by_domain.setdefault(policy.domain, []).append(policy)
     ordered = []
     for group in by_domain.values():
-        group.sort(key=lambda each: (each.spec.priority, each.policy))
-        ordered += [*_enforced(group), *_unenforced(group)]
+        group.sort(key=lambda policy: (policy.spec.priority, policy.policy))
+        ordered += [*_enforced_policies(group), *_unenforced_policies(group)]
     return ordered
 
 
-def policies_of(facts: Facts, domain: str) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
-    """Returns the subject, winning write and spec of a domain's policies as written, whether approved or not."""
+def list_domain_policies(
+    facts: Facts, domain: str
+) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
+    """Returns the subject, winning write and spec of each of a domain's policies, including unapproved changes."""
     writes = {
         subject.partition("/")[2]: write
         for subject in state_of(facts).subjects_of(domain, "policies")
         if (write := facts.winner(Key(domain, subject, POLICY))) and exists(facts, domain, subject)
     }
-    ordered = in_precedence(PolicyAt(domain, name, write.body()) for name, write in writes.items())
-    return [(each.key.subject, writes[each.policy], each.spec) for each in ordered]
+    ordered = sort_by_precedence(
+        PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
+    )
+    return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in ordered]
 
 
-def policies_of_node(
-    facts: Facts, domain: str, subject: str, along: Collection[PolicyAt] | None = None
-) -> list[PolicyAt]:
-    """Returns the policies that apply to a node, from the root down. `along` defaults to `policies_along`."""
-    along = policies_along(facts, domain) if along is None else along
-    return node_declaration(facts, domain, subject).select(along)
+def select_node_policies(
+    facts: Facts, domain: str, subject: str, candidates: Collection[PolicyAtRevision] | None = None
+) -> list[PolicyAtRevision]:
+    """Returns the policies that apply to a node, from the root down. `candidates` defaults to `policies_on_path`."""
+    candidates = policies_on_path(facts, domain) if candidates is None else candidates
+    return node_declaration(facts, domain, subject).select(candidates)
 
 
-def named_policy(facts: Facts, domain: str, subject: str) -> str:
-    """Returns the ID of the policy that a node names, or an empty string."""
+def referenced_policy_id(facts: Facts, domain: str, subject: str) -> str:
+    """Returns the ID of the policy that a node's override references, or an empty string."""
     override = DESIRED_STATE.read(facts, domain, subject)
     return override.policy if override else ""
 
@@ -227,39 +251,44 @@ def effective_state(
     facts: Facts,
     domain: str,
     subject: str,
-    along: Collection[PolicyAt] | None = None,
+    candidates: Collection[PolicyAtRevision] | None = None,
     supply_policy: AdmissionPolicy | None = None,
 ) -> EffectiveState:
-    """Returns a node's desired state: the merge of its policies and its override.
+    """Returns a node's desired state by merging its policies and its override.
 
-    `along` defaults to `policies_along`. A version that `supply_policy` does not admit has no effect. By default, an
-    expired verdict counts until the artifact is verified again.
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        subject: The node's subject, "nodes/{id}".
+        candidates: The policies to select from. Defaults to `policies_on_path`.
+        supply_policy: Decides which versions are admitted; other versions are skipped. By default, an expired verdict
+            remains valid until the artifact is verified again.
     """
     node = node_declaration(facts, domain, subject)
-    policies = node.select(policies_along(facts, domain) if along is None else along)
+    policies = node.select(policies_on_path(facts, domain) if candidates is None else candidates)
     return node.merge(policies, supply_policy or AdmissionPolicy(facts, 0))
 
 
-def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
+def merge_untagged_policies(policies: Iterable[PolicyAtRevision]) -> EffectiveState:
     """Merges the policies on a domain's path that apply to all nodes, regardless of their tags."""
-    return effective_state_by([policy for policy in along if not policy.spec.tags])
+    return merge_policies([policy for policy in policies if not policy.spec.tags])
 
 
-def effective_state_by(policies: Sequence[PolicyAt]) -> EffectiveState:
-    """Merges policies without an override. They must be ordered by `in_precedence`."""
-    return _merge(_sources(policies), policies, {})
+def merge_policies(policies: Sequence[PolicyAtRevision]) -> EffectiveState:
+    """Merges policies without a node override. `policies` must be ordered by `sort_by_precedence`."""
+    return _merge(_order_sources(policies), policies, {})
 
 
-def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
-    """Returns the policy that the node should report: the one it names, otherwise the nearest that applies.
+def policy_to_follow(effective: EffectiveState) -> PolicyAtRevision | None:
+    """Returns the policy that a node should report: its referenced policy, or else the nearest policy that applies.
 
-    Policies that hold only drift rules or value limits are skipped, because they are not sent to nodes.
+    Policies that contain only drift rules or value limits are skipped, because they are not sent to nodes.
     """
-    named = effective.desired.policy
+    referenced_id = effective.desired.policy
     candidates = [
         policy
         for policy in effective.policies
-        if (policy.policy == named if named else not _has_only_rules(policy.spec))
+        if (policy.policy == referenced_id if referenced_id else not _has_only_rules(policy.spec))
     ]
     nearest = [policy for policy in candidates if policy.domain == candidates[-1].domain]
     return next(
@@ -267,83 +296,92 @@ def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
     )
 
 
-def declared_in(level: Level) -> list[GovernedField]:
+def list_declared_fields(declaration: StateDeclaration) -> list[GovernedField]:
     """Returns the governed fields that a declaration sets."""
-    fields = [_CONSTRAINTS] if level.HasField("constraints") else []
-    for name in sorted(level.components):
+    fields = [_CONSTRAINTS] if declaration.HasField("constraints") else []
+    for name in sorted(declaration.components):
         fields += [
-            GovernedField(each.name, name) for each, _ in level.components[name].ListFields()
+            GovernedField(descriptor.name, name)
+            for descriptor, _ in declaration.components[name].ListFields()
         ]
     return fields
 
 
-def versions_in(level: Level) -> dict[GovernedField, str]:
+def get_declared_versions(declaration: StateDeclaration) -> dict[GovernedField, str]:
     """Returns the component versions that a declaration sets."""
     return {
         GovernedField(VERSION_FIELD, name): version
-        for name in sorted(level.components)
-        if (version := level.components[name].target_version)
+        for name in sorted(declaration.components)
+        if (version := declaration.components[name].target_version)
     }
 
 
-_Source = tuple[str, Level]
+_Source = tuple[str, StateDeclaration]
 _Contributions = dict[GovernedField, list[Contribution]]
 
 
-def _sources(policies: Sequence[PolicyAt], *override: _Source) -> list[_Source]:
-    """Returns the declarations with their names, from the weakest to the strongest."""
+def _order_sources(policies: Sequence[PolicyAtRevision], *override: _Source) -> list[_Source]:
+    """Returns (resource name, declaration) pairs, from lowest to highest precedence."""
     return [
-        *((each.name, each.spec) for each in _unenforced(policies)),
+        *((policy.name, policy.spec) for policy in _unenforced_policies(policies)),
         *override,
-        *((each.name, each.spec) for each in _enforced(policies)),
+        *((policy.name, policy.spec) for policy in _enforced_policies(policies)),
     ]
 
 
-def _unenforced(policies: Sequence[PolicyAt]) -> list[PolicyAt]:
+def _unenforced_policies(policies: Sequence[PolicyAtRevision]) -> list[PolicyAtRevision]:
     return [policy for policy in policies if not policy.spec.enforced]
 
 
-def _enforced(policies: Sequence[PolicyAt]) -> list[PolicyAt]:
+def _enforced_policies(policies: Sequence[PolicyAtRevision]) -> list[PolicyAtRevision]:
     """Returns the enforced policies in reverse order."""
     return [policy for policy in reversed(policies) if policy.spec.enforced]
 
 
 def _merge(
-    sources: Sequence[_Source], policies: Sequence[PolicyAt], held_back: HeldBack
+    sources: Sequence[_Source], policies: Sequence[PolicyAtRevision], held_back: BlockedVersions
 ) -> EffectiveState:
     contributions: _Contributions = {}
-    for source, level in sources:
-        merges = level.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
-        for declared in declared_in(level):
-            if (source, declared) not in held_back:
-                value = getattr(declared.holder_in(level), declared.name)
-                is_patch = merges and declared.name == CONFIGURATION_FIELD
-                contribution = Contribution(source, level, value, is_patch)
-                contributions.setdefault(declared, []).append(contribution)
-    for declared in [each for each in contributions if each.name == UPDATER_FIELD]:
-        _resolve_removal(contributions, declared, policies)
+    for source, declaration in sources:
+        merges = declaration.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
+        for governed_field in list_declared_fields(declaration):
+            if (source, governed_field) not in held_back:
+                value = getattr(governed_field.holder_in(declaration), governed_field.name)
+                is_patch = merges and governed_field.name == CONFIGURATION_FIELD
+                contribution = Contribution(source, declaration, value, is_patch)
+                contributions.setdefault(governed_field, []).append(contribution)
+    for governed_field in [
+        governed for governed in contributions if governed.name == UPDATER_FIELD
+    ]:
+        _resolve_removal(contributions, governed_field, policies)
     desired = node_pb2.DesiredState()
-    for declared, values in contributions.items():
-        if declared == _CONSTRAINTS:
+    for governed_field, values in contributions.items():
+        if governed_field == _CONSTRAINTS:
             desired.constraints.CopyFrom(values[-1].value)
-        elif declared.name == CONFIGURATION_FIELD:
-            _merge_documents(declared.holder_in(desired).configuration, values)
+        elif governed_field.name == CONFIGURATION_FIELD:
+            _merge_documents(governed_field.holder_in(desired).configuration, values)
         else:
-            setattr(declared.holder_in(desired), declared.name, values[-1].value)
-    decided_by = {str(declared): each[-1].source for declared, each in contributions.items()}
+            setattr(governed_field.holder_in(desired), governed_field.name, values[-1].value)
+    decided_by = {
+        str(governed_field): values[-1].source for governed_field, values in contributions.items()
+    }
     return EffectiveState(desired, decided_by, tuple(policies), held_back, contributions)
 
 
 def _resolve_removal(
-    contributions: _Contributions, updater: GovernedField, policies: Sequence[PolicyAt]
+    contributions: _Contributions, updater: GovernedField, policies: Sequence[PolicyAtRevision]
 ) -> None:
-    """Drops the other fields of a removed component. Only the enforcing policy can remove enforced software."""
+    """Drops the version and configuration of a removed component. Only the enforcing policy can remove enforced
+    software.
+    """
     software = {updater, updater._replace(name=VERSION_FIELD)}
-    if enforcing := [e.name for e in _enforced(policies) if software & set(declared_in(e.spec))]:
+    if enforcing := [
+        e.name for e in _enforced_policies(policies) if software & set(list_declared_fields(e.spec))
+    ]:
         contributions[updater] = [
-            each
-            for each in contributions[updater]
-            if each.value not in REMOVALS or each.source == enforcing[-1]
+            contribution
+            for contribution in contributions[updater]
+            if contribution.value not in REMOVALS or contribution.source == enforcing[-1]
         ]
     if not contributions[updater]:
         del contributions[updater]
@@ -354,13 +392,13 @@ def _resolve_removal(
 
 def _merge_documents(document: Struct, contributions: Sequence[Contribution]) -> None:
     document.SetInParent()
-    for each in contributions:
-        if each.merges:
-            merge(document, each.value)
+    for contribution in contributions:
+        if contribution.merges:
+            merge(document, contribution.value)
         else:
-            document.CopyFrom(each.value)
+            document.CopyFrom(contribution.value)
 
 
 def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
     has_rules = spec.HasField("drift_rules") or bool(spec.value_limits)
-    return has_rules and not declared_in(spec)
+    return has_rules and not list_declared_fields(spec)

@@ -1,29 +1,35 @@
-"""What writes and plans ask about the vulnerabilities of releases. The feature `advisories` answers."""
+"""The interface through which writes and plans check releases for vulnerabilities. The `advisories` feature implements
+it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
-from controller.fleet.desired.effective import Level, policies_along, versions_in
+from controller.fleet.desired.effective import (
+    StateDeclaration,
+    get_declared_versions,
+    policies_on_path,
+)
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2
 
-#: Pairs of a component and a version.
+#: (component, version) pairs.
 Versions = set[tuple[str, str]]
 
 
 class ReviewedRelease(NamedTuple):
-    """A release, and the domain whose policy and suppressions count for it."""
+    """A release under review, and the domain whose policy and suppressions apply to it."""
 
     domain: str
-    #: Resource name of the artifact. It may not be committed yet.
+    #: The artifact's resource name. The artifact might not be committed yet.
     artifact: str
     encoded_spec: bytes
 
     @classmethod
     def of(cls, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec) -> ReviewedRelease:
-        """Returns the release of an artifact with this spec."""
+        """Creates a release from an artifact's name and spec."""
         return cls(domain, artifact, spec.SerializeToString(deterministic=True))
 
     @property
@@ -33,10 +39,10 @@ class ReviewedRelease(NamedTuple):
 
 
 class ReleaseChange(NamedTuple):
-    """An update of one component. A release is None if no artifact describes it."""
+    """An update to one component. `old` or `new` is None if no artifact describes that version."""
 
     component: str
-    #: Empty: the component is not installed.
+    #: Empty if the component is not installed.
     from_version: str
     to_version: str
     old: ReviewedRelease | None
@@ -44,34 +50,40 @@ class ReleaseChange(NamedTuple):
 
 
 class ReleaseReview(Protocol):
-    """Answers from the feeds of this controller."""
+    """Checks releases against this controller's advisory feeds."""
 
     async def why_refused(self, release: ReviewedRelease) -> str:
-        """Returns why a release is above the severity limit of its domain, for people; empty if not known to be."""
+        """Returns a message if a release is known to exceed its domain's severity limit, otherwise an empty string."""
 
     async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
-        """Returns what an update fixes and brings, without the number of nodes."""
+        """Returns the vulnerabilities that an update fixes and introduces. The node count is left unset."""
 
 
-def versions_named(
-    supply_policy: AdmissionPolicy, domain: str, value: Level | command_pb2.Action
+def requested_versions(
+    supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration | command_pb2.Action
 ) -> Versions:
-    """Returns the versions that a declaration or an action in a domain names, directly or through a named policy."""
+    """Returns the versions that a declaration or command action requests, directly or through a referenced policy."""
     if isinstance(value, command_pb2.Action):
         parts = value.apply_config.components.items()
         return {(name, part.target_version) for name, part in parts if part.target_version}
-    levels: list[Level] = [value]
+    declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
-        along = policies_along(supply_policy.facts, domain)
-        levels[:0] = [each.spec for each in along if each.policy == value.policy][-1:]
-    named = {field: version for level in levels for field, version in versions_in(level).items()}
-    return {(field.component, version) for field, version in named.items()}
+        policies = policies_on_path(supply_policy.facts, domain)
+        declarations[:0] = [policy.spec for policy in policies if policy.policy == value.policy][
+            -1:
+        ]
+    versions = {
+        field: version
+        for declaration in declarations
+        for field, version in get_declared_versions(declaration).items()
+    }
+    return {(field.component, version) for field, version in versions.items()}
 
 
-def releases_of(
+def resolve_releases(
     supply_policy: AdmissionPolicy, domain: str, versions: Versions
 ) -> Iterator[ReviewedRelease]:
-    """Yields each artifact that one of some versions can mean in a domain."""
+    """Yields every release that one of `versions` can resolve to in a domain."""
     for component, version in sorted(versions):
-        for each in supply_policy.index.artifacts(domain, version, component):
-            yield ReviewedRelease.of(domain, each.name, each.write.body())
+        for artifact in supply_policy.index.artifacts(domain, version, component):
+            yield ReviewedRelease.of(domain, artifact.name, artifact.write.body())

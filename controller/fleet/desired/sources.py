@@ -1,4 +1,4 @@
-"""Finds which declaration decides each key of a merged configuration."""
+"""Traces each key of a merged configuration back to the declaration that sets it."""
 
 from __future__ import annotations
 
@@ -12,44 +12,52 @@ from controller.fleet.documents import Keys, is_within
 
 
 def contributions_by_key(contributions: Sequence[Contribution]) -> dict[Keys, Contribution]:
-    """Returns the contribution that sets or removes each value of a document. Other fields have no keys."""
+    """Maps each key path in a merged document to the contribution that sets or removes it. Empty for non-document
+    fields.
+    """
     tree: dict[str, Any] = {}
     for contribution in contributions:
         if not contribution.merges:
             tree.clear()
         if isinstance(contribution.value, Struct):
-            _note(tree, contribution.value, contribution)
-    return dict(_flat(tree, ()))
+            _record_contribution(tree, contribution.value, contribution)
+    return dict(_flatten(tree, ()))
 
 
-def deciding(contributions: Sequence[Contribution], keys: Keys = ()) -> dict[Keys, Contribution]:
-    """Returns the contributions that decide a field's values under `keys`, by the key path that each one decides.
+def winning_contributions(
+    contributions: Sequence[Contribution], keys: Keys = ()
+) -> dict[Keys, Contribution]:
+    """Returns the winning contribution for each key path under `keys`.
 
-    If the field has no value there, the result is the last contribution that replaces the whole field, if any.
+    If the field has no value under `keys`, returns the last contribution that replaces the whole field, if any.
     """
-    found = {
+    matches = {
         path: contribution
         for path, contribution in contributions_by_key(contributions).items()
         if is_within(path, keys) or is_within(keys, path)
     }
-    whole = [contribution for contribution in contributions if not (contribution.merges and keys)]
-    return found or ({keys: whole[-1]} if whole else {})
+    replacements = [
+        contribution for contribution in contributions if not (contribution.merges and keys)
+    ]
+    return matches or ({keys: replacements[-1]} if replacements else {})
 
 
-def _note(tree: dict[str, Any], document: Struct, contribution: Contribution) -> None:
+def _record_contribution(
+    tree: dict[str, Any], document: Struct, contribution: Contribution
+) -> None:
     for key, value in document.fields.items():
         has_keys = isinstance(tree.get(key), dict)
         if value.struct_value.fields:
             if not has_keys:
                 tree[key] = {}
-            _note(tree[key], value.struct_value, contribution)
+            _record_contribution(tree[key], value.struct_value, contribution)
         elif not (has_keys and value.HasField("struct_value")):
             tree[key] = contribution
 
 
-def _flat(tree: dict[str, Any], above: Keys) -> Iterator[tuple[Keys, Any]]:
-    for key, inner in tree.items():
-        if isinstance(inner, dict):
-            yield from _flat(inner, (*above, key))
+def _flatten(tree: dict[str, Any], prefix: Keys) -> Iterator[tuple[Keys, Any]]:
+    for key, child in tree.items():
+        if isinstance(child, dict):
+            yield from _flatten(child, (*prefix, key))
         else:
-            yield (*above, key), inner
+            yield (*prefix, key), child

@@ -1,1 +1,1 @@
-"""Enrollment of machines: tokens, the stages of an enrollment, and who is admitted. Does no I/O."""
+"""Machine enrollment: join tokens, enrollment stages and admission decisions. Performs no I/O."""

@@ -1,6 +1,6 @@
-"""Decides about enrollments: of a machine that presents a token, and of machines that wait for approval.
+"""Admission decisions for machines that present a join token or await approval.
 
-Facts are written through a proposal. The certificate is passed in as an argument.
+The caller supplies the function that issues certificates, and writes the resulting records.
 """
 
 from __future__ import annotations
@@ -11,10 +11,15 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import read_active_binding
-from controller.fleet.domain_rules import demanding_domain
+from controller.fleet.domain_rules import domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware, tokens
-from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
-from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
+from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
+from controller.fleet.enrollment.stages import (
+    EnrollmentStage,
+    EnrollmentStep,
+    advance_stage,
+    stage_at,
+)
 from controller.fleet.facts import Facts, domains_of, home_of, resource_name, timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
@@ -24,23 +29,23 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2, tpm_pb2
 
-#: The kind of subject, and its part of the resource name.
+#: The collection name in enrollment subjects and resource names.
 COLLECTION = "enrollments"
 
-#: How long an enrollment may wait for an operator, and then for its machine: a week, and a long weekend.
+#: How long an enrollment can wait for approval and for the machine to fetch its certificate: two weeks.
 ENROLLMENT_TTL_MS = 14 * 86_400_000
 
-#: Most enrollments of one domain that wait at once. Each has used a token, so an operator has asked for all of them.
+#: Maximum number of pending enrollments per domain. The limit is high because an operator issued a token for each.
 MAX_PENDING = 1_000
 
-#: Most TPMs that wait without a token and without a trusted manufacturer. Anybody can make such requests up, and the log keeps
-#: each. Nobody compares more endorsement keys by hand; they belong on a list.
-MAX_PENDING_UNPROVED = 50
+#: Maximum number of pending TPMs with neither a token nor a trusted manufacturer. The limit is low because anyone can
+#: forge such requests and the log retains them all. Larger batches should use an endorsement key list.
+MAX_PENDING_UNVERIFIED = 50
 
-#: Most TPMs that wait to become one known node: its own, and those of some copies of its disk.
-MAX_PENDING_OF_NODE = 4
+#: Maximum number of pending TPMs that claim the same existing node: its own TPM and a few from cloned disks.
+MAX_PENDING_PER_NODE = 4
 
-#: Digits of an endorsement key in the id of its enrollment: too many to make a key that fits a given id.
+#: Number of fingerprint digits in a TPM's enrollment ID. Enough to make generating a key for a given ID infeasible.
 _TPM_ID_DIGITS = 20
 _TPM_ID = re.compile(f"tpm-[0-9a-f]{{{_TPM_ID_DIGITS}}}")
 
@@ -52,260 +57,300 @@ KINDS = {
 Record = facts_pb2.EnrollmentRecord
 
 
-class Queue(NamedTuple):
-    """Enrollments that wait under one limit, so that they cannot crowd out others."""
+class ApprovalQueue(NamedTuple):
+    """A category of pending enrollments with its own limit, so that one category cannot crowd out the others."""
 
-    #: Who waits in it, for messages.
+    #: Describes the queue's members in error messages.
     members: str
     limit: int
 
 
-_WITH_TOKENS = Queue("machines with tokens", MAX_PENDING)
+_TOKEN_QUEUE = ApprovalQueue("machines with tokens", MAX_PENDING)
 
 
-def queue_of(record: Record) -> Queue:
-    """Returns the queue in which an enrollment waits."""
+def select_queue(record: Record) -> ApprovalQueue:
+    """Returns the queue that a pending enrollment belongs to."""
     if (
         record.HasField("tpm")
         and record.tpm.case != tpm_pb2.TPM_CASE_NEW
         and not record.tpm.needs_approval
     ):
-        return Queue(f"TPMs for node {record.tpm.node}", MAX_PENDING_OF_NODE)
+        return ApprovalQueue(f"TPMs for node {record.tpm.node}", MAX_PENDING_PER_NODE)
     if record.token or not record.HasField("tpm"):
-        return _WITH_TOKENS
+        return _TOKEN_QUEUE
     if record.tpm.manufacturer:
-        return Queue("TPMs of trusted manufacturers", MAX_PENDING)
-    return Queue("TPMs of unknown manufacturers", MAX_PENDING_UNPROVED)
+        return ApprovalQueue("TPMs from trusted manufacturers", MAX_PENDING)
+    return ApprovalQueue("TPMs from unknown manufacturers", MAX_PENDING_UNVERIFIED)
 
 
-def subject_of_tpm(endorsement_key: str) -> str:
+def tpm_enrollment_subject(endorsement_key: str) -> str:
     """Returns the subject of a TPM's enrollment."""
     return f"{COLLECTION}/tpm-{endorsement_key[:_TPM_ID_DIGITS]}"
 
 
 def check_not_reserved(node: str) -> None:
-    """Raises `EnrollmentRefused` for a name whose enrollment would be that of a TPM."""
+    """Raises `EnrollmentRejected` if a node name has the form reserved for TPM enrollment IDs."""
     if _TPM_ID.fullmatch(node):
-        raise EnrollmentRefused(
-            "ENROLLMENT_NAME_TAKEN", f"names such as {node} are those of TPMs; choose another"
+        raise EnrollmentRejected(
+            "ENROLLMENT_NAME_TAKEN",
+            f"node name {node} is reserved for TPM enrollments; choose a different name",
         )
 
 
-class Newcomer(NamedTuple):
-    """A machine that asks to be enrolled."""
+class TokenApplicant(NamedTuple):
+    """A machine that requests enrollment with a join token."""
 
     node: str
     token: tokens.PresentedToken
-    #: SHA-256 of its public key.
+    #: SHA-256 of the machine's public key.
     key_hash: bytes
     source: str
-    #: Whether it can use only the certificate of a relay.
+    #: Whether the machine needs a relay certificate.
     is_relay: bool = False
 
     @property
     def subject(self) -> str:
-        """The subject of the enrollment's facts."""
+        """The subject of the machine's enrollment record."""
         return f"{COLLECTION}/{self.node}"
 
 
-class Outcome(NamedTuple):
-    """The decision. The machine is told once the records are written."""
+class EnrollmentDecision(NamedTuple):
+    """An enrollment decision. The machine receives the response only after the records are committed."""
 
-    stage: Stage
-    #: The new record of the enrollment.
+    stage: EnrollmentStage
+    #: The new enrollment record.
     record: Record
-    #: The new record of the token. None: unchanged, because the token was used before.
+    #: The updated token record, or None for a repeated request that does not consume the token again.
     token: tokens.Record | None
 
 
-#: Issues a certificate for this kind of machine, in DER. Called only if one is needed.
-Certificate = Callable[[Kind], bytes]
+#: Issues a DER-encoded certificate for the given kind of machine.
+IssueCertificate = Callable[[Kind], bytes]
 
 
 def admit(
     facts: Facts,
-    newcomer: Newcomer,
+    newcomer: TokenApplicant,
     own_domain: str,
     now_ms: int,
     pending: int,
-    issue_certificate: Certificate,
+    issue_certificate: IssueCertificate,
     *,
     is_open: bool,
-) -> Outcome:
-    """Decides about a machine that presents a token.
+) -> EnrollmentDecision:
+    """Decides whether to admit a machine that presents a join token.
 
-    `pending` is the number of enrollments that are already waiting. Unless enrollment `is_open`, a machine that chooses
-    its own name waits for approval. Raises `EnrollmentRefused`, `QueueFull`.
+    Args:
+        facts: The replicated state.
+        applicant: The machine and its token.
+        own_domain: This controller's domain.
+        now_ms: The current time, in milliseconds since the epoch.
+        pending: The number of enrollments already awaiting approval.
+        issue_certificate: Called only if the machine needs a new certificate.
+        is_open: Whether enrollment is open. If not, a machine that chooses its own name needs approval.
+
+    Raises:
+        EnrollmentRejected: If the token, name or key is unacceptable, or the enrollment was rejected or has expired.
+        QueueFull: If too many enrollments are awaiting approval.
     """
-    presented = newcomer.token
-    token = tokens.required_record(facts, presented, own_domain, *KINDS)
+    presented_token = newcomer.token
+    token = tokens.authenticate_token(facts, presented_token, own_domain, *KINDS)
     if token.spec.node and token.spec.node != newcomer.node:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "ENROLLMENT_NODE_MISMATCH",
-            f"the token is for node {token.spec.node}, and this calls itself {newcomer.node}",
+            f"the token is for node {token.spec.node}, but this machine requested the name {newcomer.node}",
             subject=f"nodes/{newcomer.node}",
         )
     if newcomer.is_relay and token.spec.kind != enrollment_pb2.ENROLLMENT_KIND_RELAY:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "ENROLLMENT_NOT_FOR_A_RELAY",
-            f"the token is for a node, and {newcomer.node} is a relay; have one made with `souverixctl create token "
-            f"--relay --node {newcomer.node}`",
+            f"the token is for a node, but {newcomer.node} is a relay; create a relay token with "
+            f"`souverixctl create token --relay --node {newcomer.node}`",
             subject=f"nodes/{newcomer.node}",
         )
     check_not_reserved(newcomer.node)
-    earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
-    if earlier is not None and (earlier.token, earlier.key_hash) == (
-        presented.id,
+    existing_record: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
+    if existing_record is not None and (existing_record.token, existing_record.key_hash) == (
+        presented_token.id,
         newcomer.key_hash,
     ):
-        if not earlier.certificate:
-            _check_files_allowed(facts, token, newcomer)
+        if not existing_record.certificate:
+            _check_software_key_allowed(facts, token, newcomer)
             # An operator or another machine may have created the node while this machine waited.
             if not token.spec.node and domains_of(facts, f"nodes/{newcomer.node}"):
-                raise name_taken(newcomer.node)
-        return _admit_repeated(earlier, newcomer, now_ms, issue_certificate)
+                raise name_taken_error(newcomer.node)
+        return _admit_repeated(existing_record, newcomer, now_ms, issue_certificate)
     if tokens.is_used_up(token):
-        raise tokens.used_up(token, presented)
-    tokens.check_open(token, presented, now_ms)
-    _check_files_allowed(facts, token, newcomer)
+        raise tokens.used_up_error(token, presented_token)
+    tokens.check_active(token, presented_token, now_ms)
+    _check_software_key_allowed(facts, token, newcomer)
     if not token.spec.node:
-        _check_name_is_free(facts, newcomer, earlier, now_ms)
+        _check_name_is_free(facts, newcomer, existing_record, now_ms)
     needs_approval = token.spec.needs_approval or not (token.spec.node or is_open)
     if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
-            f"{pending} machines wait for approval in domain {own_domain} already; decide about them first",
+            f"too many machines ({pending}) are awaiting approval in domain {own_domain}; approve or "
+            "reject them first",
             domain=own_domain,
         )
     record = Record(
         kind=token.spec.kind,
-        token=presented.id,
-        node_spec=tokens.node_spec_of(token),
+        token=presented_token.id,
+        node_spec=tokens.token_node_spec(token),
         key_hash=newcomer.key_hash,
         source=newcomer.source,
         request_time=timestamp(now_ms),
         expire_time=timestamp(now_ms + ENROLLMENT_TTL_MS),
-        stage=Stage.PENDING if needs_approval else Stage.ISSUED,  # type: ignore[arg-type]
+        stage=EnrollmentStage.PENDING if needs_approval else EnrollmentStage.ISSUED,  # type: ignore[arg-type]
     )
     if not needs_approval:
         record.certificate = issue_certificate(KINDS[token.spec.kind])
-    return Outcome(Stage(record.stage), record, tokens.used(token, newcomer.node, now_ms))
+    return EnrollmentDecision(
+        EnrollmentStage(record.stage), record, tokens.record_use(token, newcomer.node, now_ms)
+    )
 
 
-def _check_files_allowed(facts: Facts, token: tokens.Record, newcomer: Newcomer) -> None:
-    """Raises `EnrollmentRefused` if the node must have hardware keys. A relay cannot have them."""
-    own_domain, subject = newcomer.token.domain, f"nodes/{newcomer.node}"
+def _check_software_key_allowed(
+    facts: Facts, token: tokens.Record, applicant: TokenApplicant
+) -> None:
+    """Raises `EnrollmentRejected` if the node is required to use hardware keys. Relays are exempt because they
+    cannot.
+    """
+    own_domain, subject = applicant.token.domain, f"nodes/{applicant.node}"
     home = home_of(facts, subject, own_domain)
     domain = home.domain if home is not None else own_domain
-    # The certificate of a relay must not be a way to take a bound node out of its TPM.
+    # A TPM-bound node must not be able to switch to software keys by enrolling as a relay.
     if (
         token.spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
-        and read_active_binding(facts, domain, newcomer.node) is None
+        and read_active_binding(facts, domain, applicant.node) is None
     ):
         return
-    if demanding := demanding_domain(facts, domain):
-        raise EnrollmentRefused(
+    if requiring_domain := domain_requiring_hardware_keys(facts, domain):
+        raise EnrollmentRejected(
             "HARDWARE_KEYS_REQUIRED",
-            f"domain {demanding} demands hardware keys, and the key of {newcomer.node} is in a file; enroll it by its "
-            "TPM (souverix-node join --tpm)",
+            f"domain {requiring_domain} requires hardware keys, but {applicant.node} stores its key in a "
+            "file; enroll it with `souverix-node join --tpm`",
             subject=subject,
         )
 
 
 def _admit_repeated(
-    earlier: Record, newcomer: Newcomer, now_ms: int, issue_certificate: Certificate
-) -> Outcome:
-    """Decides about a machine that asks again, with the same token and key. Raises `EnrollmentRefused`."""
-    stage = stage_at(earlier, now_ms)
-    subject = resource_name(newcomer.token.domain, newcomer.subject)
-    if stage is Stage.REJECTED:
-        raise EnrollmentRefused(
+    existing_record: Record,
+    applicant: TokenApplicant,
+    now_ms: int,
+    issue_certificate: IssueCertificate,
+) -> EnrollmentDecision:
+    """Handles a repeated request with the same token and key. Raises `EnrollmentRejected` if it was rejected or has
+    expired.
+    """
+    stage = stage_at(existing_record, now_ms)
+    subject = resource_name(applicant.token.domain, applicant.subject)
+    if stage is EnrollmentStage.REJECTED:
+        raise EnrollmentRejected(
             "ENROLLMENT_REJECTED",
-            f"{earlier.decide_principal} rejected this machine: {earlier.reason}",
+            f"{existing_record.decide_principal} rejected this machine: {existing_record.reason}",
             subject=subject,
         )
-    if stage is Stage.EXPIRED:
-        raise EnrollmentRefused(
+    if stage is EnrollmentStage.EXPIRED:
+        raise EnrollmentRejected(
             "ENROLLMENT_EXPIRED",
-            "nobody approved this machine in time; ask for a new token",
+            "the enrollment expired before it was completed; request a new token",
             subject=subject,
         )
-    if stage is Stage.APPROVED:
-        issued = deepcopy(earlier)
-        issued.stage = after(stage, Step.FETCH) or stage  # type: ignore[assignment]
-        issued.certificate = issue_certificate(KINDS[earlier.kind])
-        return Outcome(Stage.ISSUED, issued, None)
-    return Outcome(stage, earlier, None)
+    if stage is EnrollmentStage.APPROVED:
+        issued_record = deepcopy(existing_record)
+        issued_record.stage = advance_stage(stage, EnrollmentStep.FETCH) or stage  # type: ignore[assignment]
+        issued_record.certificate = issue_certificate(KINDS[existing_record.kind])
+        return EnrollmentDecision(EnrollmentStage.ISSUED, issued_record, None)
+    return EnrollmentDecision(stage, existing_record, None)
 
 
 def _check_name_is_free(
-    facts: Facts, newcomer: Newcomer, earlier: Record | None, now_ms: int
+    facts: Facts, applicant: TokenApplicant, existing_record: Record | None, now_ms: int
 ) -> None:
-    """Raises `EnrollmentRefused` if anything is known of the node, or if its enrollment is in progress.
+    """Raises `EnrollmentRejected` if the node name is already in use or is being enrolled.
 
-    A token without a node name admits new names only. Otherwise its holder could take the place of a node, and get what
-    is declared for it: also of one that has not connected yet, and in a domain below, where certificates of this domain
-    are valid, too.
+    A token that specifies no node can only enroll new names. Otherwise its holder could impersonate a node and receive
+    that node's desired state. This includes nodes that have never connected and nodes in subdomains, where this
+    domain's certificates are also valid.
     """
-    node = f"nodes/{newcomer.node}"
-    is_in_progress = earlier is not None and stage_at(earlier, now_ms) not in (
-        Stage.REJECTED,
-        Stage.EXPIRED,
+    node = f"nodes/{applicant.node}"
+    is_in_progress = existing_record is not None and stage_at(existing_record, now_ms) not in (
+        EnrollmentStage.REJECTED,
+        EnrollmentStage.EXPIRED,
     )
     if is_in_progress or domains_of(facts, node):
-        raise name_taken(newcomer.node)
+        raise name_taken_error(applicant.node)
 
 
-def name_taken(node: str) -> EnrollmentRefused:
-    """Returns the refusal of a machine that asks for the name of another."""
-    return EnrollmentRefused(
+def name_taken_error(node: str) -> EnrollmentRejected:
+    """Builds the error for a machine that requests a name that is already in use."""
+    return EnrollmentRejected(
         "ENROLLMENT_NAME_TAKEN",
-        f"the name {node} is taken; to enroll a machine as this node, have a token made for it "
-        f"(souverixctl create token --node {node})",
+        f"node name {node} is already in use; to enroll a machine as this node, create a token with "
+        f"`souverixctl create token --node {node}`",
         subject=f"nodes/{node}",
     )
 
 
-def decided(
-    record: Record, step: Step, now_ms: int, principal: str, reason: str, name: str
+def apply_decision(
+    record: Record, step: EnrollmentStep, now_ms: int, principal: str, reason: str, name: str
 ) -> Record:
-    """Returns the enrollment's record after an operator's decision. Raises `WrongState`."""
+    """Returns a copy of an enrollment record with an operator's decision applied.
+
+    Args:
+        record: The current enrollment record.
+        step: The decision, APPROVE or REJECT.
+        now_ms: The current time, used to check for expiry.
+        principal: The operator who made the decision.
+        reason: The operator's justification.
+        name: The enrollment's resource name, for error messages.
+
+    Raises:
+        WrongState: If the enrollment's stage does not allow the decision, or the decision would approve a clone.
+    """
     stage = stage_at(record, now_ms)
-    next_stage = after(stage, step)
+    next_stage = advance_stage(stage, step)
     if next_stage is None:
         raise WrongState(
-            f"{name} is {stage.name.lower()}, and cannot be {'approved' if step is Step.APPROVE else 'rejected'} any "
-            "more; the machine can come again with a new token",
+            f"{name} is already {stage.name.lower()} and can no longer be "
+            f"{'approved' if step is EnrollmentStep.APPROVE else 'rejected'}; the machine can enroll again with "
+            "a new token",
             subject=name,
         )
-    if step is Step.APPROVE and record.tpm.case == tpm_pb2.TPM_CASE_CLONE:
+    if step is EnrollmentStep.APPROVE and record.tpm.case == tpm_pb2.TPM_CASE_CLONE:
         raise WrongState(
-            f"{name} has a copy of the disk of {record.tpm.node}, which an approval would lock out; if the copy is "
-            f"to take its place, give it a token (souverixctl create token --node {record.tpm.node})",
+            f"cannot approve {name}: the machine has a cloned disk from {record.tpm.node}, and "
+            "approving it would lock out the original; to replace the original, enroll the clone "
+            f"with a token from `souverixctl create token --node {record.tpm.node}`",
             subject=name,
         )
-    changed = deepcopy(record)
-    changed.stage = next_stage  # type: ignore[assignment]
-    changed.decide_principal, changed.reason = principal, reason
-    return changed
+    updated_record = deepcopy(record)
+    updated_record.stage = next_stage  # type: ignore[assignment]
+    updated_record.decide_principal, updated_record.reason = principal, reason
+    return updated_record
 
 
-def certificate_of(facts: Facts, domain: str, node: str) -> bytes:
-    """Returns the certificate of a node's latest enrollment, in DER. Empty: none was issued yet."""
+def read_issued_certificate(facts: Facts, domain: str, node: str) -> bytes:
+    """Returns the DER certificate from a node's latest enrollment, or empty bytes if none has been issued."""
     record: Record | None = ENROLLMENT.read(facts, domain, f"{COLLECTION}/{node}")
     return record.certificate if record is not None else b""
 
 
-class OpenCounts:
-    """The counts for one state, and the names on its lists. `note` must be called after every commit."""
+class EnrollmentIndex:
+    """An index of usable tokens, pending enrollments, and node names reserved by endorsement key lists.
+
+    The index must be updated after every commit.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
         #: domain -> subject -> expiry, in milliseconds since the epoch.
         self._tokens: dict[str, dict[str, int]] = {}
-        self._pending: dict[tuple[str, Queue], dict[str, int]] = {}
-        #: The queue of each enrollment that was last written as waiting.
-        self._queues: dict[Key, Queue] = {}
-        #: By node, the entries of lists that name it or have named it. None until somebody asks.
+        self._pending: dict[tuple[str, ApprovalQueue], dict[str, int]] = {}
+        #: The queue of each enrollment whose stored stage is PENDING.
+        self._queues: dict[Key, ApprovalQueue] = {}
+        #: The endorsement key entries that refer, or once referred, to each node. Built on first use.
         self._entries: dict[str, set[Key]] | None = None
         for domain, subject in state.subjects_everywhere(tokens.COLLECTION):
             self._update_counts(Key(domain, subject, JOIN_TOKEN))
@@ -313,14 +358,14 @@ class OpenCounts:
             self._update_counts(Key(domain, subject, ENROLLMENT))
 
     def note(self, applied: Applied) -> None:
-        """Updates the counts after a commit."""
+        """Updates the index after a commit."""
         for key in applied.of(JOIN_TOKEN, ENROLLMENT):
             self._update_counts(key)
         for key in applied.of(ENDORSEMENT_KEY):
             self._note_entry(key)
 
     def is_listed(self, own_domain: str, node: str) -> bool:
-        """Tells whether a list in a subtree keeps a name for a TPM."""
+        """Returns whether an endorsement key list in the subtree of `own_domain` reserves the node name."""
         state = self._state
         if self._entries is None:
             self._entries = {}
@@ -331,20 +376,20 @@ class OpenCounts:
             for k in self._entries.get(node, ())
             if state.authority.is_within(k.domain, own_domain)
         )
-        entries = (hardware.entry_at(state, key.domain, key.subject) for key in keys)
-        return any(each is not None and each.node == node for each in entries)
+        entries = (hardware.read_key_entry(state, key.domain, key.subject) for key in keys)
+        return any(entry is not None and entry.node == node for entry in entries)
 
     def _note_entry(self, key: Key) -> None:
         if self._entries is not None and (entry := key.read(self._state)) is not None:
             self._entries.setdefault(entry.node, set()).add(key)
 
     def open_tokens(self, domain: str, now_ms: int) -> int:
-        """Returns the number of usable tokens of a domain."""
-        return _count_open(self._tokens.get(domain, {}), now_ms)
+        """Returns the number of usable tokens in a domain."""
+        return _prune_and_count(self._tokens.get(domain, {}), now_ms)
 
-    def pending(self, domain: str, now_ms: int, queue: Queue = _WITH_TOKENS) -> int:
-        """Returns the number of machines that wait for approval in one queue of a domain."""
-        return _count_open(self._pending.get((domain, queue), {}), now_ms)
+    def pending(self, domain: str, now_ms: int, queue: ApprovalQueue = _TOKEN_QUEUE) -> int:
+        """Returns the number of machines awaiting approval in one of a domain's queues."""
+        return _prune_and_count(self._pending.get((domain, queue), {}), now_ms)
 
     def _update_counts(self, key: Key) -> None:
         winner = self._state.winner(key)
@@ -357,12 +402,12 @@ class OpenCounts:
             expiries = self._tokens.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
-            is_open, expire_time = record.stage == int(Stage.PENDING), record.expire_time
-            if former := self._queues.pop(key, None):
-                self._pending[key.domain, former].pop(key.subject, None)
+            is_open, expire_time = record.stage == int(EnrollmentStage.PENDING), record.expire_time
+            if previous_queue := self._queues.pop(key, None):
+                self._pending[key.domain, previous_queue].pop(key.subject, None)
             if not is_open:
                 return
-            queue = self._queues[key] = queue_of(record)
+            queue = self._queues[key] = select_queue(record)
             expiries = self._pending.setdefault((key.domain, queue), {})
         if is_open:
             expiries[key.subject] = expire_time.ToMilliseconds()
@@ -370,8 +415,8 @@ class OpenCounts:
             expiries.pop(key.subject, None)
 
 
-def _count_open(expiries: dict[str, int], now_ms: int) -> int:
-    """Removes expired entries, and returns the number of the others."""
-    for subject in [subject for subject, ends_ms in expiries.items() if ends_ms <= now_ms]:
+def _prune_and_count(expiries: dict[str, int], now_ms: int) -> int:
+    """Removes expired entries and returns how many remain."""
+    for subject in [subject for subject, expiry_ms in expiries.items() if expiry_ms <= now_ms]:
         del expiries[subject]
     return len(expiries)

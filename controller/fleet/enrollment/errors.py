@@ -1,4 +1,4 @@
-"""The reasons for which a machine is not enrolled, or cannot renew its certificate."""
+"""Errors raised during enrollment and certificate renewal."""
 
 from __future__ import annotations
 
@@ -6,28 +6,30 @@ from federation.errors import FederationError, WrongState
 from souverix.trust.errors import CertificateRefused
 
 
-class EnrollmentRefused(FederationError):
-    """The machine needs another token, or an operator. `reason` is listed in docs/reference/errors.md."""
+class EnrollmentRejected(FederationError):
+    """Enrollment failed and needs a new token or operator action. See docs/reference/errors.md for the `reason`
+    values.
+    """
 
     def __init__(self, reason: str, message: str, **metadata: str) -> None:
         super().__init__(message, **metadata)
         self.reason = reason
 
 
-class RequestRefused(EnrollmentRefused):
-    """The certificate request, or the presented certificate, is not valid."""
+class CertificateRequestRejected(EnrollmentRejected):
+    """The certificate signing request or the presented certificate is invalid."""
 
     def __init__(self, cause: CertificateRefused) -> None:
         super().__init__(cause.reason.value, str(cause))
 
 
-class AuthorityNotHeld(WrongState):
-    """This controller does not have the domain's certificate authority. Ask the one that does, or configure it."""
+class CaUnavailable(WrongState):
+    """This controller does not have the domain's CA. Use the controller that does, or configure the CA."""
 
     reason = "CA_UNAVAILABLE"
 
 
 class QueueFull(WrongState):
-    """Too many enrollments or tokens are waiting. Decide about these first."""
+    """The domain has too many pending enrollments or unused tokens. Approve, reject or revoke some of them first."""
 
     reason = "TOO_MANY_ENROLLMENTS"

@@ -1,7 +1,7 @@
-"""Reads what domains say about TPMs: lists of endorsement keys, trusted manufacturers, and the demand for hardware keys.
+"""Reads a domain's TPM trust settings: endorsement key lists, trusted manufacturers and the hardware key requirement.
 
-An entry of a list is a fact of the domain in which its node is placed. Manufacturers and the demand also hold in all domains
-below theirs (docs/decisions/0172).
+A list entry is stored in the domain where its node will be placed. Subdomains inherit trusted manufacturers and the
+hardware key requirement.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
-from controller.fleet.domain_rules import demanding_domain, path_to
+from controller.fleet.domain_rules import domain_requiring_hardware_keys, path_to
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, state_of
 from controller.fleet.twin.domain import is_known
 from federation.events.aspects import (
@@ -32,19 +32,21 @@ from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 from souverix.v1.node_pb2 import NodeSpec
 
-#: The collections of entries and of manufacturers.
+#: The collections that store endorsement key entries and TPM manufacturers.
 ENTRIES: Final = "endorsement-keys"
 MANUFACTURERS: Final = "tpm-manufacturers"
 
-#: Digits of a fingerprint that are the id of its entry. An id cannot have all 64, so readers compare the rest.
+#: Number of fingerprint digits in an entry's ID. All 64 do not fit in an ID, so readers must compare the full
+#: fingerprint.
 ID_DIGITS: Final = 20
 
-#: Manufacturers whose parsed certificates are kept. The world has about ten, which several domains may declare.
+#: Size of the cache of parsed manufacturer certificates. There are about ten manufacturers, but several domains may
+#: declare each.
 CACHED_MANUFACTURERS: Final = 256
 
 
-class Listed(NamedTuple):
-    """The name, domain and node spec that a list gives to a TPM."""
+class TpmListing(NamedTuple):
+    """The domain, node name and node spec that an endorsement key list assigns to a TPM."""
 
     domain: str
     node: str
@@ -52,65 +54,69 @@ class Listed(NamedTuple):
 
 
 class Manufacturer(NamedTuple):
-    """The manufacturer that vouches for a TPM."""
+    """The manufacturer that certified a TPM."""
 
     id: str
-    #: SHA-256 of the certificate of its root, hexadecimal.
+    #: Hex-encoded SHA-256 of the manufacturer's root certificate.
     root: str
 
 
-def subject_of(fingerprint: str) -> str:
-    """Returns the subject of the entry of an endorsement key."""
+def entry_subject(fingerprint: str) -> str:
+    """Returns the subject of an endorsement key's list entry."""
     return f"{ENTRIES}/{fingerprint[:ID_DIGITS]}"
 
 
-def entry_at(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | None:
-    """Returns an entry of a domain's list, or None if it does not exist."""
+def read_key_entry(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | None:
+    """Returns an entry from a domain's endorsement key list, or None if the entry does not exist."""
     return ENDORSEMENT_KEY.read(facts, domain, subject) if exists(facts, domain, subject) else None
 
 
-def node_spec_of(entry: EndorsementKeySpec) -> NodeSpec:
+def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
     """Returns the spec of the node that a list entry creates."""
     return NodeSpec(tags=entry.tags, labels=entry.labels)
 
 
-def listings(facts: Facts, fingerprint: str) -> Iterator[Listed]:
-    """Yields the entries of an endorsement key in all domains that are known here."""
-    subject = subject_of(fingerprint)
+def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
+    """Yields an endorsement key's list entries from all known domains."""
+    subject = entry_subject(fingerprint)
     for domain in domains_of(facts, subject):
-        entry = entry_at(facts, domain, subject)
+        entry = read_key_entry(facts, domain, subject)
         if entry is not None and entry.fingerprint == fingerprint and is_known(facts, domain):
-            yield Listed(domain, entry.node, node_spec_of(entry))
+            yield TpmListing(domain, entry.node, entry_node_spec(entry))
 
 
-def listed(facts: Facts, own_domain: str, fingerprint: str) -> Listed | None:
-    """Returns the entry by which the controller of `own_domain` admits a TPM.
+def find_listing(facts: Facts, own_domain: str, fingerprint: str) -> TpmListing | None:
+    """Returns the list entry under which the controller of `own_domain` admits a TPM.
 
-    None: there is none, or there are several, as controllers can write them during a cut.
+    Returns None unless exactly one entry matches. Controllers can create duplicate entries during a partition.
     """
-    entries = listings(facts, fingerprint)
-    found = [each for each in entries if enrolling_domain(facts, each.domain) == own_domain]
-    return found[0] if len(found) == 1 else None
+    entries = iter_listings(facts, fingerprint)
+    matches = [entry for entry in entries if enrolling_domain(facts, entry.domain) == own_domain]
+    return matches[0] if len(matches) == 1 else None
 
 
-def manufacturer_of(
+def find_manufacturer(
     facts: Facts, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
 ) -> Manufacturer | None:
-    """Returns the manufacturer that has certified an endorsement key, if `domain` trusts it. `certificate` is in DER."""
+    """Returns the manufacturer that certified an endorsement key, if `domain` trusts it. `certificate` is
+    DER-encoded.
+    """
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    for manufacturer_id, authorities in _manufacturers(facts, domain):
-        if root := authorities.root_of(certificate, key, now):
+    for manufacturer_id, cas in _manufacturers(facts, domain):
+        if root := cas.root_of(certificate, key, now):
             return Manufacturer(manufacturer_id, root)
     return None
 
 
 def trusts_root(facts: Facts, domain: str, root: str) -> bool:
-    """Tells whether a domain trusts the root of a manufacturer, given as in `Manufacturer`."""
-    return bool(root) and any(root in each.roots for _, each in _manufacturers(facts, domain))
+    """Returns whether a domain trusts the manufacturer root certificate whose hex SHA-256 is `root`."""
+    return bool(root) and any(root in cas.roots for _, cas in _manufacturers(facts, domain))
 
 
 def admits_tpms(facts: Facts, own_domain: str) -> bool:
-    """Tells whether the controller of `own_domain` has a manufacturer or an entry, so that TPMs may ask without a token."""
+    """Returns whether TPMs may request enrollment without a token, which needs a trusted manufacturer or a
+    listed key.
+    """
     return any(_manufacturers(facts, own_domain)) or any(
         exists(facts, domain, subject)
         for domain in authority_in(facts).subtree_of(own_domain)
@@ -120,27 +126,29 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
 
 
 def expects_tpms(facts: Facts, domain: str) -> bool:
-    """Tells whether a domain or one above it demands hardware keys, or has ever had an entry or a manufacturer."""
-    return bool(demanding_domain(facts, domain)) or any(
-        facts.winner(Key(each, subject, EXISTENCE))
-        for each in path_to(facts, domain)
-        for subject in _signs_of_tpms(state_of(facts), each)
+    """Returns whether a domain or an ancestor requires hardware keys, or has ever listed an endorsement key or
+    manufacturer.
+    """
+    return bool(domain_requiring_hardware_keys(facts, domain)) or any(
+        facts.winner(Key(ancestor, subject, EXISTENCE))
+        for ancestor in path_to(facts, domain)
+        for subject in _tpm_config_subjects(state_of(facts), ancestor)
     )
 
 
 def domain_keys(state: State, domain: str) -> Iterator[Key]:
-    """Yields the keys of a domain that this module reads for all of its nodes, so that their past can be loaded."""
+    """Yields the domain-level state keys that this module reads, so that a point-in-time view can preload them."""
     yield Key(domain, f"domains/{domain}", DOMAIN_SPEC)
-    for subject in _signs_of_tpms(state, domain):
-        yield from (Key(domain, subject, each) for each in state.table.peek(domain, subject))
+    for subject in _tpm_config_subjects(state, domain):
+        yield from (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
 
 
 def entry_keys(state: State, node_subject: str) -> Iterator[Key]:
-    """Yields the keys of the entries of all TPMs that a node has had."""
+    """Yields the state keys of the list entries for a node's current and former TPMs."""
     for home in domains_of(state, node_subject):
         if binding := TPM_BINDING.read(state, home, node_subject):
             for subject in map(
-                subject_of, (binding.endorsement_key, *binding.former_endorsement_keys)
+                entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)
             ):
                 for domain in domains_of(state, subject):
                     yield from (
@@ -150,26 +158,34 @@ def entry_keys(state: State, node_subject: str) -> Iterator[Key]:
 
 
 def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
-    """Returns the domain whose list vouches for the TPM of a node that lives in `domain`. Empty: none.
+    """Returns the domain that lists the TPM of a node in `domain`, or an empty string.
 
-    Lists along its path count, and those of its earlier domains in the same site: its own controller knows no others.
+    Only the domains on the node's path and its former domains under the same controller are considered, because the
+    node's own controller cannot see any other list.
     """
-    for each in listings(facts, fingerprint):
-        if each.node == node and (
-            each.domain in path_to(facts, domain)
+    for listing in iter_listings(facts, fingerprint):
+        if listing.node == node and (
+            listing.domain in path_to(facts, domain)
             or (
-                each.domain in domains_of(facts, f"nodes/{node}")
-                and enrolling_domain(facts, each.domain) == enrolling_domain(facts, domain)
+                listing.domain in domains_of(facts, f"nodes/{node}")
+                and enrolling_domain(facts, listing.domain) == enrolling_domain(facts, domain)
             )
         ):
-            return each.domain
+            return listing.domain
     return ""
 
 
-def evidence_now(
+def current_tpm_evidence(
     facts: Facts, domain: str, node: str, binding: tpm_pb2.TpmBinding
 ) -> tpm_pb2.TpmEvidence:
-    """Returns why the bound TPM of a node is believed to be real, by the lists and the manufacturers as they are now."""
+    """Returns the evidence that a node's TPM is genuine, according to the current key lists and trusted manufacturers.
+
+    Args:
+        facts: The replicated state.
+        domain: The node's domain.
+        node: The node ID.
+        binding: The node's active TPM binding. The evidence recorded in it at enrollment is ignored.
+    """
     if listing_domain(facts, domain, node, binding.endorsement_key):
         return tpm_pb2.TPM_EVIDENCE_LISTED
     if trusts_root(facts, domain, binding.manufacturer_root):
@@ -179,22 +195,26 @@ def evidence_now(
     return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
 
-def authorities_at(facts: Facts, domain: str, subject: str) -> ManufacturerAuthorities | None:
-    """Returns the certificates of a manufacturer. None: it does not exist, or they cannot be used."""
+def read_manufacturer_cas(
+    facts: Facts, domain: str, subject: str
+) -> ManufacturerAuthorities | None:
+    """Returns a manufacturer's CA certificates, or None if the manufacturer is missing or its certificates are
+    invalid.
+    """
     write = facts.winner(Key(domain, subject, TPM_MANUFACTURER))
-    return _authorities_in(write.raw) if write and exists(facts, domain, subject) else None
+    return _parse_manufacturer_cas(write.raw) if write and exists(facts, domain, subject) else None
 
 
 @functools.lru_cache(maxsize=CACHED_MANUFACTURERS)
-def _authorities_in(raw: bytes) -> ManufacturerAuthorities | None:
+def _parse_manufacturer_cas(raw: bytes) -> ManufacturerAuthorities | None:
     try:
         return ManufacturerAuthorities(Event.FromString(raw).tpm_manufacturer.certificates)
     except ValueError:
-        return None  # Another controller has written it, with other checks.
+        return None  # Written by a controller with different validation rules.
 
 
-def _signs_of_tpms(state: State, domain: str) -> list[str]:
-    """Returns the subjects of a domain's manufacturers, and of one entry that stands for its list."""
+def _tpm_config_subjects(state: State, domain: str) -> list[str]:
+    """Returns the subjects of a domain's manufacturers, plus one list entry to show that the domain has a key list."""
     return [
         *state.subjects_of(domain, MANUFACTURERS),
         *islice(state.subjects_of(domain, ENTRIES), 1),
@@ -202,14 +222,16 @@ def _signs_of_tpms(state: State, domain: str) -> list[str]:
 
 
 def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerAuthorities]]:
-    for each in path_to(facts, domain):
-        for subject in sorted(state_of(facts).subjects_of(each, MANUFACTURERS)):
-            if authorities := authorities_at(facts, each, subject):
-                yield subject.partition("/")[2], authorities
+    for ancestor in path_to(facts, domain):
+        for subject in sorted(state_of(facts).subjects_of(ancestor, MANUFACTURERS)):
+            if cas := read_manufacturer_cas(facts, ancestor, subject):
+                yield subject.partition("/")[2], cas
 
 
 def enrolling_domain(facts: Facts, domain: str) -> str:
-    """Returns the nearest domain at or above `domain` that has a controller."""
+    """Returns `domain` if it has a controller, otherwise its nearest ancestor that does."""
     records = authority_in(facts).records
-    upwards = reversed(path_to(facts, domain))
-    return next((each for each in upwards if each in records and records[each].controller), domain)
+    ancestors = reversed(path_to(facts, domain))
+    return next(
+        (name for name in ancestors if name in records and records[name].controller), domain
+    )

@@ -1,7 +1,4 @@
-"""The stages of an enrollment, and the table of transitions between them.
-
-An enrollment begins when a machine presents a valid token.
-"""
+"""The enrollment state machine. An enrollment starts when a machine presents a valid token."""
 
 from __future__ import annotations
 
@@ -13,8 +10,8 @@ from souverix.state_machine import Transition, Transitions
 from souverix.v1 import enrollment_pb2
 
 
-class Stage(enum.IntEnum):
-    """The stage of an enrollment. Numbers are those of the protocol (`EnrollmentStage`)."""
+class EnrollmentStage(enum.IntEnum):
+    """The stage of an enrollment. Values match `EnrollmentStage` in the API."""
 
     PENDING = enrollment_pb2.ENROLLMENT_STAGE_PENDING
     APPROVED = enrollment_pb2.ENROLLMENT_STAGE_APPROVED
@@ -23,8 +20,8 @@ class Stage(enum.IntEnum):
     EXPIRED = enrollment_pb2.ENROLLMENT_STAGE_EXPIRED
 
 
-class Step(enum.Enum):
-    """What moves an enrollment to its next stage."""
+class EnrollmentStep(enum.Enum):
+    """The events that move an enrollment to its next stage."""
 
     APPROVE = enum.auto()
     REJECT = enum.auto()
@@ -32,36 +29,43 @@ class Step(enum.Enum):
     TIME_OVER = enum.auto()
 
 
-TRANSITIONS: Final[Transitions[Stage, Step]] = {
-    (Stage.PENDING, Step.APPROVE): Transition(
-        Stage.APPROVED, "an operator knows the machine; without need of approval it begins here"
+TRANSITIONS: Final[Transitions[EnrollmentStage, EnrollmentStep]] = {
+    (EnrollmentStage.PENDING, EnrollmentStep.APPROVE): Transition(
+        EnrollmentStage.APPROVED,
+        "an operator approves the machine; skipped if no approval is required",
     ),
-    (Stage.PENDING, Step.REJECT): Transition(Stage.REJECTED, "an operator does not know it"),
-    (Stage.PENDING, Step.TIME_OVER): Transition(Stage.EXPIRED, "nobody decided in time"),
-    (Stage.APPROVED, Step.FETCH): Transition(
-        Stage.ISSUED, "it asks again with the same key, and is given its certificate"
+    (EnrollmentStage.PENDING, EnrollmentStep.REJECT): Transition(
+        EnrollmentStage.REJECTED, "an operator rejects the machine"
     ),
-    (Stage.APPROVED, Step.REJECT): Transition(
-        Stage.REJECTED, "an operator thought better of it before the certificate was there"
+    (EnrollmentStage.PENDING, EnrollmentStep.TIME_OVER): Transition(
+        EnrollmentStage.EXPIRED, "no operator approved or rejected the machine in time"
     ),
-    (Stage.APPROVED, Step.TIME_OVER): Transition(
-        Stage.EXPIRED, "it did not come back for its certificate"
+    (EnrollmentStage.APPROVED, EnrollmentStep.FETCH): Transition(
+        EnrollmentStage.ISSUED, "the machine retries with the same key and receives its certificate"
     ),
-    (Stage.ISSUED, Step.FETCH): Transition(
-        Stage.ISSUED, "the answer was lost: the same key is given the same certificate again"
+    (EnrollmentStage.APPROVED, EnrollmentStep.REJECT): Transition(
+        EnrollmentStage.REJECTED,
+        "an operator withdraws the approval before the certificate is issued",
+    ),
+    (EnrollmentStage.APPROVED, EnrollmentStep.TIME_OVER): Transition(
+        EnrollmentStage.EXPIRED, "the machine did not fetch its certificate in time"
+    ),
+    (EnrollmentStage.ISSUED, EnrollmentStep.FETCH): Transition(
+        EnrollmentStage.ISSUED,
+        "the response was lost, so a retry with the same key returns the same certificate",
     ),
 }
 
 
-def after(stage: Stage, step: Step) -> Stage | None:
-    """Returns the stage that a step leads to, or None if the step is not possible."""
+def advance_stage(stage: EnrollmentStage, step: EnrollmentStep) -> EnrollmentStage | None:
+    """Returns the stage that `step` leads to, or None if the transition is not allowed."""
     transition = TRANSITIONS.get((stage, step))
     return transition.to if transition is not None else None
 
 
-def stage_at(record: facts_pb2.EnrollmentRecord, now_ms: int) -> Stage:
-    """Returns the stage at a time, with the expiry taken into account."""
-    stage = Stage(record.stage)
+def stage_at(record: facts_pb2.EnrollmentRecord, now_ms: int) -> EnrollmentStage:
+    """Returns an enrollment's stage at `now_ms`, taking expiry into account."""
+    stage = EnrollmentStage(record.stage)
     if now_ms >= record.expire_time.ToMilliseconds():
-        return after(stage, Step.TIME_OVER) or stage
+        return advance_stage(stage, EnrollmentStep.TIME_OVER) or stage
     return stage

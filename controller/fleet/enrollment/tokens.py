@@ -1,7 +1,7 @@
-"""Tokens with which machines and people join.
+"""Join tokens for machines and users.
 
-A token has the form DOMAIN.ID.SECRET. The log holds only a hash of the secret. The secret has 256 random bits, so a
-hash without a salt reveals nothing.
+A token has the form DOMAIN.ID.SECRET. The log stores only a hash of the secret. The secret has 256 random bits, so the
+hash needs no salt.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 from copy import deepcopy
 from typing import NamedTuple
 
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.facts import Facts, resource_name, timestamp
 from controller.fleet.trust import was_exposed
 from federation.events.aspects import JOIN_TOKEN
@@ -20,24 +20,24 @@ from souverix.formatting import enum_field_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 
-#: The kind of subject, and its part of the resource name.
+#: The collection name in token subjects and resource names.
 COLLECTION = "join-tokens"
 
-#: Length of the secret, and of a generated id.
+#: Lengths of a token's secret and of a generated token ID.
 SECRET_BYTES = 32
 ID_BYTES = 5
 
-#: Longest and default lifetime of a token. Tokens should not live long, because they remain in mails and notes.
-MAX_LIFE_MS = 30 * 86_400_000
-DEFAULT_LIFE_MS = 86_400_000
+#: Maximum and default token lifetimes. They are short because tokens tend to linger in emails and notes.
+MAX_LIFETIME_MS = 30 * 86_400_000
+DEFAULT_LIFETIME_MS = 86_400_000
 
-#: Most open tokens of one domain: enough for the machines of a site. More can be made once these are used.
+#: Maximum number of usable tokens per domain, enough for every machine at a site.
 MAX_OPEN = 10_000
 
-#: Most machines that one token admits: a full zone.
+#: Maximum number of machines that one token can enroll, enough for a full zone.
 MAX_USES = 10_000
 
-#: The id of a federation's first token, and the file in `data_dir` from which its record gets into the log.
+#: The ID of a federation's bootstrap token, and the file in `data_dir` from which its record is imported into the log.
 FIRST_ID = "first"
 FIRST_FILE = "first-token.bin"
 
@@ -55,57 +55,57 @@ class PresentedToken(NamedTuple):
 
     @property
     def subject(self) -> str:
-        """The subject of the token's facts."""
+        """The subject of the token's record."""
         return f"{COLLECTION}/{self.id}"
 
 
 def format_token(domain: str, token_id: str, secret: bytes) -> str:
-    """Returns the text of a token."""
+    """Formats a token as DOMAIN.ID.SECRET."""
     return f"{domain}.{token_id}.{secret.hex()}"
 
 
-def hash_of(secret: bytes) -> bytes:
-    """Returns the hash of a secret, which is what the log holds."""
+def hash_secret(secret: bytes) -> bytes:
+    """Returns the hash that the log stores in place of a token's secret."""
     return hashlib.sha256(secret).digest()
 
 
-def read(text: str) -> PresentedToken:
-    """Parses the text of a token. Raises `EnrollmentRefused` if it does not have the right form."""
+def parse_token(text: str) -> PresentedToken:
+    """Parses a token string. Raises `EnrollmentRejected` if it is malformed."""
     match = _TOKEN_PATTERN.fullmatch(text)
     if match is None:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "JOIN_TOKEN_UNKNOWN",
-            "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?",
+            "malformed token: expected DOMAIN.ID.SECRET; check that the whole token was copied",
         )
     domain, token_id, secret = match.groups()
-    return PresentedToken(domain, token_id, hash_of(bytes.fromhex(secret)))
+    return PresentedToken(domain, token_id, hash_secret(bytes.fromhex(secret)))
 
 
 def use_count(record: Record) -> int:
-    """Returns how often a token was used."""
+    """Returns how many times a token has been used."""
     return record.use_count or (1 if record.used_by else 0)
 
 
 def is_used_up(record: Record) -> bool:
-    """Tells whether a token has admitted as many as it may."""
+    """Returns whether a token has reached its maximum number of uses."""
     return use_count(record) >= (record.spec.max_uses or 1)
 
 
-def used(record: Record, name: str, now_ms: int) -> Record:
-    """Returns the record of a token after one more use."""
-    changed = deepcopy(record)
-    changed.used_by, changed.use_count = name, use_count(record) + 1
-    changed.use_time.CopyFrom(timestamp(now_ms))
-    return changed
+def record_use(record: Record, name: str, now_ms: int) -> Record:
+    """Returns a copy of a token record with one more use, by `name`, recorded."""
+    updated_record = deepcopy(record)
+    updated_record.used_by, updated_record.use_count = name, use_count(record) + 1
+    updated_record.use_time.CopyFrom(timestamp(now_ms))
+    return updated_record
 
 
-def node_spec_of(record: Record) -> node_pb2.NodeSpec | None:
-    """Returns the spec that a token gives to new nodes, or None if it has none."""
+def token_node_spec(record: Record) -> node_pb2.NodeSpec | None:
+    """Returns the spec that a token assigns to new nodes, if any."""
     return record.spec.node_spec if record.spec.HasField("node_spec") else None
 
 
 def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
-    """Returns the state of a token at a time."""
+    """Returns a token's state at `now_ms`."""
     if record.revoked:
         return enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
     if is_used_up(record):
@@ -116,42 +116,50 @@ def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
 
 
 def is_revocable(record: Record, now_ms: int) -> bool:
-    """Tells whether a token still gives anything new. That of a replica does after its use: the present keys."""
+    """Returns whether revoking a token would have any effect.
+
+    A replica token remains revocable after use, because it can still fetch the controller's current keys.
+    """
     if record.revoked or now_ms >= record.spec.expire_time.ToMilliseconds():
         return False
     return record.spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA or not is_used_up(record)
 
 
-def required_record(
+def authenticate_token(
     facts: Facts, presented: PresentedToken, own_domain: str, *kinds: enrollment_pb2.EnrollmentKind
 ) -> Record:
-    """Returns the record of the presented token, used or not. Raises `EnrollmentRefused` if the token is unknown,
-    belongs to another domain, or is of none of these kinds.
+    """Authenticates a presented token and returns its record, even if the token has been used.
+
+    Raises:
+        EnrollmentRejected: If the token is unknown, does not belong to `own_domain`, is not one of `kinds`, or was
+            created while a CA was compromised.
     """
     if presented.domain != own_domain:
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "JOIN_TOKEN_WRONG_DOMAIN",
-            f"the token is of domain {presented.domain}, and this is the controller of {own_domain}; ask that domain's",
+            f"the token belongs to domain {presented.domain}, but this controller serves "
+            f"{own_domain}; connect to the controller for {presented.domain}",
             domain=own_domain,
         )
     record: Record | None = JOIN_TOKEN.read(facts, own_domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "JOIN_TOKEN_UNKNOWN",
-            "there is no such token; was all of it copied, and is this the right federation?",
+            "unknown token; check that the whole token was copied and that it belongs to this federation",
             domain=own_domain,
         )
     if record.spec.kind not in kinds:
         kind = enum_field_name(record.spec, "kind").lower()
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "JOIN_TOKEN_WRONG_KIND",
-            f"the token is for a {kind}; it was not used",
+            f"wrong token type: the token is for a {kind}; it has not been consumed",
             domain=own_domain,
         )
     if was_exposed(facts, own_domain, record.create_time.ToMilliseconds()):
-        raise EnrollmentRefused(
+        raise EnrollmentRejected(
             "JOIN_TOKEN_REVOKED",
-            "the token was made while an authority was stolen; ask for another once that rotation has finished",
+            "the token was created while a CA was compromised; request a new token after the CA "
+            "rotation has finished",
             subject=resource_name(presented.domain, presented.subject),
         )
     return record
@@ -160,43 +168,56 @@ def required_record(
 def redeem(
     record: Record, presented: PresentedToken, key_hash: bytes, now_ms: int
 ) -> tuple[Record, bool]:
-    """Uses a token that names its only holder. Returns its new record, which the caller writes, and whether the same
-    keys have used it before. Raises `EnrollmentRefused`.
+    """Consumes a token that was issued to a single named holder.
+
+    Args:
+        record: The stored token record.
+        presented: The token as presented by the holder.
+        key_hash: The hash of the holder's keys. A retry with the same keys succeeds.
+        now_ms: The current time, in milliseconds since the epoch.
+
+    Returns:
+        The token record for the caller to write, and whether this request is a retry.
+
+    Raises:
+        EnrollmentRejected: If the token is revoked, has expired, or was used with different keys.
     """
     if is_used_up(record):
         if record.key_hash != key_hash:
-            raise used_up(record, presented)
+            raise used_up_error(record, presented)
         return record, True
-    check_open(record, presented, now_ms)
-    record = used(record, record.spec.name, now_ms)
+    check_active(record, presented, now_ms)
+    record = record_use(record, record.spec.name, now_ms)
     record.key_hash = key_hash
     return record, False
 
 
-def used_up(record: Record, presented: PresentedToken) -> EnrollmentRefused:
-    """Returns the refusal of a token that admits nobody more."""
+def used_up_error(record: Record, presented: PresentedToken) -> EnrollmentRejected:
+    """Builds the error for a token that has no uses left."""
     count, kind = use_count(record), enum_field_name(record.spec, "kind").lower()
     last_use = f"at {record.use_time.ToJsonString()} for {kind} {record.used_by}"
-    return EnrollmentRefused(
+    return EnrollmentRejected(
         "JOIN_TOKEN_USED",
-        f"the token has admitted all its {count} machines, the last {last_use}; ask for another"
+        f"the token has reached its limit of {count} uses (last used {last_use}); request a new token"
         if count > 1
-        else f"the token was used {last_use}; if that was not this machine, somebody else had the token",
+        else f"the token was already used {last_use}; if this machine did not use it, the token has leaked",
         subject=resource_name(presented.domain, presented.subject),
     )
 
 
-def check_open(record: Record, presented: PresentedToken, now_ms: int) -> None:
-    """Raises `EnrollmentRefused` if a token is revoked or expired. Does not check whether it was used."""
+def check_active(record: Record, presented: PresentedToken, now_ms: int) -> None:
+    """Raises `EnrollmentRejected` if a token is revoked or expired. Does not check for remaining uses."""
     subject = resource_name(presented.domain, presented.subject)
     match state_at(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:
-            raise EnrollmentRefused(
-                "JOIN_TOKEN_REVOKED", "the token was taken back; ask for another", subject=subject
+            raise EnrollmentRejected(
+                "JOIN_TOKEN_REVOKED",
+                "the token has been revoked; request a new token",
+                subject=subject,
             )
         case enrollment_pb2.JOIN_TOKEN_STATE_EXPIRED:
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "JOIN_TOKEN_EXPIRED",
-                f"the token was good until {record.spec.expire_time.ToJsonString()}; ask for another",
+                f"the token expired at {record.spec.expire_time.ToJsonString()}; request a new token",
                 subject=subject,
             )

@@ -1,7 +1,7 @@
-"""Decides about a TPM that has proved its keys: which node it is, and whether it is admitted, waits or is refused.
+"""Decides which node a TPM belongs to, and whether to admit it, reject it or hold it for approval.
 
-Each TPM has an enrollment of its own. So two TPMs that claim one node cannot displace each other's request, and an
-approval is always that of one endorsement key.
+The TPM has already proved possession of its keys. Each TPM has its own enrollment, so two TPMs that claim the same node
+cannot overwrite each other's requests, and an approval always applies to one specific endorsement key.
 """
 
 from __future__ import annotations
@@ -17,21 +17,26 @@ from controller.fleet.attestation.bindings import (
     read_binding_record,
 )
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.domain_rules import demanding_domain
+from controller.fleet.domain_rules import domain_requiring_hardware_keys
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
     COLLECTION,
     ENROLLMENT_TTL_MS,
     Record,
-    certificate_of,
     check_not_reserved,
-    name_taken,
-    subject_of_tpm,
+    name_taken_error,
+    read_issued_certificate,
+    tpm_enrollment_subject,
 )
-from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.enrollment.hardware import Manufacturer, admits_tpms, listed, trusts_root
-from controller.fleet.enrollment.stages import Stage, stage_at
-from controller.fleet.enrollment.trust_chain import quote_by
+from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.enrollment.hardware import (
+    Manufacturer,
+    admits_tpms,
+    find_listing,
+    trusts_root,
+)
+from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
+from controller.fleet.enrollment.trust_chain import latest_bound_quote
 from controller.fleet.facts import Facts, authority_in, domains_of, exists, home_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
@@ -46,33 +51,42 @@ from federation.events.aspects import (
 )
 from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, tpm_pb2
 
-_LEAVING = (lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING, lifecycle_pb2.LIFECYCLE_PHASE_RETIRED)
+_OUT_OF_SERVICE_PHASES = (
+    lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING,
+    lifecycle_pb2.LIFECYCLE_PHASE_RETIRED,
+)
 
-#: The cases in which the node has the TPM that it had.
+#: The cases in which a node re-enrolls with the TPM that it is already bound to.
 SAME_TPM = (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED, tpm_pb2.TPM_CASE_SAME)
 
-#: Why a TPM waits that no list names. For the first three, a person must find out which machine asks.
-_UNLISTED = {
-    tpm_pb2.TPM_CASE_MOVE: "it is on no list, and a copy of the node's disk could ask the same",
-    tpm_pb2.TPM_CASE_REPLACED: "the node's disk has another TPM: that was replaced, or the disk was copied",
-    tpm_pb2.TPM_CASE_OTHER_MACHINE: "it is on no list, and would take the place of the node's former hardware",
-    tpm_pb2.TPM_CASE_NEW: "it is on no list",
+#: Why an unlisted TPM needs approval. In the first three cases, an operator must identify the requesting machine.
+_UNLISTED_REASONS = {
+    tpm_pb2.TPM_CASE_MOVE: (
+        "the endorsement key is not listed, and the request could come from a clone of the node's disk"
+    ),
+    tpm_pb2.TPM_CASE_REPLACED: (
+        "the node's disk is paired with a different TPM: either the TPM was replaced or the disk was cloned"
+    ),
+    tpm_pb2.TPM_CASE_OTHER_MACHINE: (
+        "the endorsement key is not listed, and this machine would replace the node's previous hardware"
+    ),
+    tpm_pb2.TPM_CASE_NEW: "the endorsement key is not listed",
 }
 
-_COPIED = "it has a copy of the node's disk: the node itself was heard afterwards"
+_CLONE_REASON = "the machine has a clone of the node's disk: the original node was still active after this request"
 
 
-class Applicant(NamedTuple):
-    """A TPM whose proof is verified. The keys have the forms of `TpmBinding`."""
+class TpmApplicant(NamedTuple):
+    """A TPM that has proved possession of its keys. Keys are encoded as in `TpmBinding`."""
 
-    #: By the fingerprint of each endorsement key, its trusted manufacturer, if it has one.
+    #: Maps each endorsement key fingerprint to its trusted manufacturer, if any.
     manufacturers: Mapping[str, Manufacturer | None]
     attestation_key: bytes
     tls_key: bytes
     secrets_key: bytes
-    #: The name that it asks for, or "".
+    #: The requested node name, or an empty string.
     node: str
-    #: Whether it has signed with a key on the disk of that node.
+    #: Whether the request was also signed with a key from that node's disk.
     has_disk: bool
     token: tokens.PresentedToken | None
     source: str
@@ -80,48 +94,52 @@ class Applicant(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
-    """What a controller knows beside the facts of the node."""
+class TpmAdmissionContext:
+    """The controller settings and local state that a TPM admission decision depends on."""
 
     domain: str
     revocations: Revocations
     #: Whether a token without a node name admits machines without approval (`agents.enrollment`).
     is_open: bool
-    #: Tells whether a list names a node.
+    #: Returns whether an endorsement key list reserves a node name.
     lists_node: Callable[[str], bool]
-    #: Tells whether a node was heard after a time (ms since the epoch), from none of some agent processes.
+    #: Given a node, a time (ms since the epoch) and agent run IDs, returns whether any other agent run has been seen on
+    #: the node since that time.
     is_heard: Callable[[str, int, Sequence[str]], bool]
 
 
-class Verdict(NamedTuple):
-    """What to write."""
+class TpmAdmissionDecision(NamedTuple):
+    """The records to write for a TPM's enrollment request."""
 
-    #: The enrollment, PENDING or ISSUED. A new one lacks its certificate.
+    #: The enrollment record, PENDING or ISSUED. The caller adds the certificate to a newly issued record.
     record: Record
-    #: Where the node lives, or is created.
+    #: The domain that contains the node, or in which to create it.
     domain: str
-    #: The node's spec, if the node is created.
+    #: The spec to use if the node has to be created.
     node_spec: node_pb2.NodeSpec
-    #: None: the TPM waits, or these keys are bound already.
+    #: The new binding, or None if the TPM awaits approval or its keys are already bound.
     binding: tpm_pb2.TpmBinding | None
-    #: The token's new record. None: unchanged.
+    #: The updated token record, or None if it is unchanged.
     token: tokens.Record | None
 
 
 class TpmAdmission:
-    """One decision. The constructor and `verdict` raise `EnrollmentRefused`."""
+    """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
-    def __init__(self, facts: Facts, site: Site, applicant: Applicant, now_ms: int) -> None:
+    def __init__(
+        self, facts: Facts, site: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
+    ) -> None:
         self._facts, self._site, self._applicant, self._now_ms = facts, site, applicant, now_ms
         self._listings = {
-            key: each
+            key: entry
             for key in applicant.manufacturers
-            if (each := listed(facts, site.domain, key))
+            if (entry := find_listing(facts, site.domain, key))
         }
         self._records = {
             key: record
             for key in applicant.manufacturers
-            if (record := ENROLLMENT.read(facts, site.domain, subject_of_tpm(key))) is not None
+            if (record := ENROLLMENT.read(facts, site.domain, tpm_enrollment_subject(key)))
+            is not None
             and record.tpm.endorsement_key == key
         }
         self._token = self._new_token()
@@ -131,19 +149,21 @@ class TpmAdmission:
         self._home = home_of(facts, self._subject, site.domain)
         if self._home is not None:
             self._domain = self._home.domain
-            # Who writes a list has no say about the nodes of other domains.
+            # A domain's key list cannot admit TPMs for nodes outside that domain's subtree.
             self._listings = {
-                key: each
-                for key, each in self._listings.items()
-                if authority_in(facts).is_within(self._domain, each.domain)
+                key: listing
+                for key, listing in self._listings.items()
+                if authority_in(facts).is_within(self._domain, listing.domain)
             }
         else:
-            self._domain = next((each.domain for each in self._listings.values()), site.domain)
+            self._domain = next(
+                (listing.domain for listing in self._listings.values()), site.domain
+            )
         self._recorded = TPM_BINDING.read(facts, self._domain, self._subject)
         self._bound = binding_if_active(self._recorded)
         self._key = max(applicant.manufacturers, key=self._standing)
         manufacturer = applicant.manufacturers[self._key]
-        # It was found for the domain of an entry, which may not be the node's.
+        # The manufacturer was looked up in the list entry's domain, which can differ from the node's domain.
         self._manufacturer = (
             manufacturer
             if manufacturer and trusts_root(facts, self._domain, manufacturer.root)
@@ -153,20 +173,20 @@ class TpmAdmission:
         self._case = self._find_case()
         self._open = self._open_request()
 
-    def verdict(self) -> Verdict:
-        """Returns what to write."""
+    def verdict(self) -> TpmAdmissionDecision:
+        """Runs the admission checks and returns the records to write."""
         self._check_in_service()
         self._check_not_revoked()
         self._check_name_still_free()
         listing = self._listings.get(self._key)
-        token = self._token and tokens.used(self._token, self._node, self._now_ms)
+        token = self._token and tokens.record_use(self._token, self._node, self._now_ms)
         binding = None
         if self._earlier is not None and self._is_repeated(self._earlier):
             record = deepcopy(self._earlier)
         elif self._is_approved_clone():
-            record = self._record(_COPIED)
+            record = self._record(_CLONE_REASON)
             record.tpm.case = tpm_pb2.TPM_CASE_CLONE
-        elif self._open is not None and self._open.stage == int(Stage.APPROVED):
+        elif self._open is not None and self._open.stage == int(EnrollmentStage.APPROVED):
             record = deepcopy(self._open)
             record.stage = enrollment_pb2.ENROLLMENT_STAGE_ISSUED
             binding = self._binding(record.decide_principal)
@@ -177,46 +197,53 @@ class TpmAdmission:
             binding = None if wait_reason else self._binding("")
         # The two specs are not merged: together, their tags could select a policy that neither author may read.
         node_spec = listing.node_spec if listing else record.node_spec
-        return Verdict(record, self._domain, node_spec, binding, token)
+        return TpmAdmissionDecision(record, self._domain, node_spec, binding, token)
 
     def _new_token(self) -> tokens.Record | None:
-        """Returns the presented token. None also if this TPM has used it: a token admits a TPM once."""
+        """Returns the presented token's record, or None if there is no token or this TPM has already used it."""
         presented = self._applicant.token
-        if presented is None or any(each.token == presented.id for each in self._records.values()):
+        if presented is None or any(
+            record.token == presented.id for record in self._records.values()
+        ):
             return None
         kind = enrollment_pb2.ENROLLMENT_KIND_NODE
-        token = tokens.required_record(self._facts, presented, self._site.domain, kind)
+        token = tokens.authenticate_token(self._facts, presented, self._site.domain, kind)
         if tokens.is_used_up(token):
-            raise tokens.used_up(token, presented)
-        tokens.check_open(token, presented, self._now_ms)
+            raise tokens.used_up_error(token, presented)
+        tokens.check_active(token, presented, self._now_ms)
         return token
 
     def _name(self) -> str:
-        """Returns the id of the node. All that have a say must agree, so that one TPM is never two nodes."""
+        """Returns the node ID for this TPM. All sources must agree, so that one TPM never becomes two nodes."""
         applicant, records = self._applicant, self._records.values()
-        said = {each.node: "a list names it" for each in self._listings.values()}
-        for node in (*(each.tpm.node for each in records), applicant.node):
+        claims = {listing.node: "is listed for" for listing in self._listings.values()}
+        for node in (*(record.tpm.node for record in records), applicant.node):
             if node and self._holds(node):
-                said[node] = "it holds the keys of"
+                claims[node] = "is bound to"
         if applicant.has_disk:
-            said.setdefault(applicant.node, "its disk is that of")
+            claims.setdefault(applicant.node, "is paired with the disk of")
         if self._token is not None and self._token.spec.node:
-            said.setdefault(self._token.spec.node, "its token is for")
-        if len(said) > 1:
-            raise EnrollmentRefused(
+            claims.setdefault(self._token.spec.node, "presented a token for")
+        if len(claims) > 1:
+            raise EnrollmentRejected(
                 "TPM_NODE_MISMATCH",
-                f"a TPM belongs to one node, but {', and '.join(f'{by} {node}' for node, by in said.items())}; "
-                "correct the list, or give the TPM up by replace-hardware or by retiring its node",
+                "a TPM can belong to only one node, but this TPM "
+                f"{' and '.join(f'{claim} {node}' for node, claim in claims.items())}; correct the "
+                "endorsement key list, or release the TPM with replace-hardware or by retiring its "
+                "node",
             )
-        asked = [each.tpm.node for each in records if self._is_open(each) and not self._token]
+        pending_names = [
+            record.tpm.node for record in records if self._is_open(record) and not self._token
+        ]
         node = next(
-            iter((*said, *asked)), applicant.node or f"node-{min(applicant.manufacturers)[:12]}"
+            iter((*claims, *pending_names)),
+            applicant.node or f"node-{min(applicant.manufacturers)[:12]}",
         )
         check_not_reserved(node)
         return node
 
     def _holds(self, node: str) -> bool:
-        """Tells whether the TPM is bound to a node that is not retired."""
+        """Returns whether the TPM is bound to `node` and that node is not retired."""
         facts, subject = self._facts, f"nodes/{node}"
         home = home_of(facts, subject, self._site.domain)
         binding = read_binding_record(facts, node, self._site.domain)
@@ -228,7 +255,9 @@ class TpmAdmission:
         )
 
     def _standing(self, key: str) -> tuple[bool, ...]:
-        """Ranks the endorsement keys. Only the best is bound: a real TPM could bring a made-up one along."""
+        """Returns the rank of an endorsement key. Only the top key is bound, because a real key could be sent with a
+        forged one.
+        """
         is_bound = self._bound is not None and self._bound.endorsement_key == key
         has_manufacturer = bool(self._applicant.manufacturers[key])
         return key in self._listings, is_bound, key in self._records, has_manufacturer
@@ -240,7 +269,7 @@ class TpmAdmission:
             if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
             if pin is None or not pin.public_key:
-                # Enrolling twice in a row must not end the attention item about the first time.
+                # Enrolling twice in a row must not clear the attention item raised by the first enrollment.
                 return self._bound.case if self._bound.case in SAME_TPM else tpm_pb2.TPM_CASE_SAME
             return tpm_pb2.TPM_CASE_CLEARED if has_disk else tpm_pb2.TPM_CASE_REINSTALLED
         if has_disk:
@@ -248,41 +277,49 @@ class TpmAdmission:
         had_keys = (
             self._recorded is not None
             or pin is not None
-            or certificate_of(facts, self._site.domain, self._node)
+            or read_issued_certificate(facts, self._site.domain, self._node)
         )
         return tpm_pb2.TPM_CASE_OTHER_MACHINE if had_keys else tpm_pb2.TPM_CASE_NEW
 
     def _is_open(self, record: Record) -> bool:
-        return stage_at(record, self._now_ms) in (Stage.PENDING, Stage.APPROVED)
+        return stage_at(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
 
     def _open_request(self) -> Record | None:
-        """Returns this TPM's unfinished request, if it still means the same. An approval holds for nothing else."""
-        earlier = self._earlier
-        if earlier is None or self._token is not None or not self._is_open(earlier):
+        """Returns this TPM's unfinished request if the node and case still match, since an approval covers
+        only those.
+        """
+        existing_record = self._earlier
+        if existing_record is None or self._token is not None or not self._is_open(existing_record):
             return None
-        alike = (SAME_TPM, (tpm_pb2.TPM_CASE_REPLACED, tpm_pb2.TPM_CASE_CLONE), (self._case,))
-        is_alike = any(self._case in each and earlier.tpm.case in each for each in alike)
-        return earlier if is_alike and earlier.tpm.node == self._node else None
+        equivalent_cases = (
+            SAME_TPM,
+            (tpm_pb2.TPM_CASE_REPLACED, tpm_pb2.TPM_CASE_CLONE),
+            (self._case,),
+        )
+        is_equivalent = any(
+            self._case in cases and existing_record.tpm.case in cases for cases in equivalent_cases
+        )
+        return existing_record if is_equivalent and existing_record.tpm.node == self._node else None
 
     def _has_bound_keys(self) -> bool:
-        bound, applicant = self._bound, self._applicant
+        binding, applicant = self._bound, self._applicant
         keys = (applicant.attestation_key, applicant.tls_key, applicant.secrets_key)
-        return bound is not None and keys == (
-            bound.attestation_key,
-            bound.tls_key,
-            bound.secrets_key,
+        return binding is not None and keys == (
+            binding.attestation_key,
+            binding.tls_key,
+            binding.secrets_key,
         )
 
-    def _is_repeated(self, earlier: Record) -> bool:
-        """Tells whether these keys are bound already, with the best evidence."""
-        bound = self._bound
+    def _is_repeated(self, existing_record: Record) -> bool:
+        """Returns whether these keys are already bound and the request adds no new evidence."""
+        binding = self._bound
         return (
-            bound is not None
+            binding is not None
             and self._token is None
-            and earlier.stage == int(Stage.ISSUED)
-            and bound.endorsement_key == self._key
+            and existing_record.stage == int(EnrollmentStage.ISSUED)
+            and binding.endorsement_key == self._key
             and self._has_bound_keys()
-            and bool(bound.evidence or not self._evidence(""))
+            and bool(binding.evidence or not self._evidence(""))
         )
 
     def _check_in_service(self) -> None:
@@ -294,43 +331,52 @@ class TpmAdmission:
         )
         lifecycle = LIFECYCLE.read(facts, domain, self._subject)
         if delivering_controller(table, domain) != delivering_controller(table, self._site.domain):
-            why = f"belongs to domain {domain}; give the machine the addresses of that domain's controller"
+            problem = f"belongs to domain {domain}; point the machine at that domain's controller"
         elif domains_of(facts, self._subject) and not exists(facts, domain, self._subject):
-            why = "was deleted, and ids are never used again; list the TPM under a new name"
-        elif lifecycle is not None and lifecycle.phase in _LEAVING:
-            why = "is taken out of service; once it is retired, list the TPM under a new name"
+            problem = "was deleted, and node IDs cannot be reused; list the TPM under a new name"
+        elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
+            problem = (
+                "is decommissioning or retired; once it is retired, list the TPM under a new name"
+            )
         elif certificate_owner(facts, domain, self._subject)[0] != f"node:{node}":
-            why = "is a relay, whose listener needs its key in a file; enroll it with a token"
+            problem = (
+                "is a relay, and relays must store their TLS key in a file; enroll it with a token"
+            )
         else:
             return
-        raise EnrollmentRefused("TPM_NODE_UNAVAILABLE", f"{node} {why}", subject=self._subject)
+        raise EnrollmentRejected("TPM_NODE_UNAVAILABLE", f"{node} {problem}", subject=self._subject)
 
     def _check_not_revoked(self) -> None:
-        """Refuses a node that was revoked after a person last decided about its machine."""
+        """Rejects the request if the node was revoked after an operator last authorised its machine."""
         facts, site, node = self._facts, self._site, self._node
         chain = TRUST_CHAIN.read(facts, self._domain, self._subject)
-        by_token = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
+        token_enrollment = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
         times = [self._open.request_time] if self._open else []
         if self._bound is not None:
             times.append(self._bound.admit_time)
         else:
             times += [self._recorded.time] if self._recorded else []
             times += [chain.lineage_start_time] if chain else []
-            times += [by_token.request_time] if by_token and by_token.certificate else []
-        since_ms = max((each.ToMilliseconds() for each in times), default=0)
+            times += (
+                [token_enrollment.request_time]
+                if token_enrollment and token_enrollment.certificate
+                else []
+            )
+        since_ms = max((time.ToMilliseconds() for time in times), default=0)
         since_ms = self._now_ms if self._is_named else since_ms
-        # A node that was moved here has had its certificates from another domain.
+        # A node that moved to this domain may have certificates issued by its previous domain.
         issuers = {site.domain, (chain.issuer_domain if chain else "") or site.domain}
         is_presented = chain is not None and chain.validate_time.ToMilliseconds() >= since_ms
         if any(
-            site.revocations.has_revoked_since(each, f"node:{node}", since_ms)
-            or (is_presented and is_node_revoked(facts, each, self._subject, chain))
-            for each in issuers
+            site.revocations.has_revoked_since(issuer, f"node:{node}", since_ms)
+            or (is_presented and is_node_revoked(facts, issuer, self._subject, chain))
+            for issuer in issuers
         ):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "TPM_NODE_REVOKED",
-                f"a certificate of {node} was revoked, so neither its TPM nor a list admits it; if this machine is "
-                f"trusted, have a token made for it (souverixctl create token --node {node})",
+                f"a certificate for {node} was revoked, so the node cannot enroll with its TPM alone; "
+                "if you trust this machine, create a token with `souverixctl create token --node "
+                f"{node}`",
                 subject=self._subject,
             )
 
@@ -342,107 +388,131 @@ class TpmAdmission:
         token = JOIN_TOKEN.read(facts, site.domain, f"{tokens.COLLECTION}/{self._open.token}")
         is_named = token is not None and token.spec.node == node
         if not is_named and (self._home is not None or site.lists_node(node)):
-            raise name_taken(node)
+            raise name_taken_error(node)
 
     def _check_not_rejected(self) -> None:
-        """A rejection holds until the request would have expired, unless a new token overrules it."""
+        """Rejects a TPM that an operator has rejected, until the original request expires or the TPM presents a new
+        token.
+        """
         for record in self._records.values() if self._token is None else ():
             is_recent = self._now_ms < record.expire_time.ToMilliseconds()
-            if is_recent and record.stage == int(Stage.REJECTED):
-                raise EnrollmentRefused(
+            if is_recent and record.stage == int(EnrollmentStage.REJECTED):
+                raise EnrollmentRejected(
                     "ENROLLMENT_REJECTED",
                     f"{record.decide_principal} rejected this TPM: {record.reason}",
                     subject=self._subject,
                 )
 
     def _wait_reason(self) -> str:
-        """Returns why a person must decide. Empty: the TPM is admitted."""
-        case, bound, is_listed = self._case, self._bound, self._key in self._listings
+        """Returns why the TPM needs operator approval, or an empty string if it can be admitted immediately."""
+        case, binding, is_listed = self._case, self._bound, self._key in self._listings
         if self._open is not None and self._open.tpm.needs_approval:
             return self._open.tpm.wait_reason
         if not (self._is_named or is_listed or self._open):
             self._check_may_ask()
         if self._token is not None and self._token.spec.needs_approval:
-            return "its token needs approval"
+            return "the token requires approval"
         is_invited = self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
         if self._is_named or is_invited:
             return self._unmet_demand()
-        if bound is not None and case in SAME_TPM:
-            # New keys have new counters, so a copy could end the finding and lock the node out.
-            quote = quote_by(bound, ATTESTATION.read(self._facts, self._domain, self._subject))
+        if binding is not None and case in SAME_TPM:
+            # New keys reset counter tracking, so a clone could clear the finding and lock out the real node.
+            quote = latest_bound_quote(
+                binding, ATTESTATION.read(self._facts, self._domain, self._subject)
+            )
             if quote is not None and quote.HasField("counter_regression"):
-                return "its counters have stepped back, so a copy of this TPM could ask the same"
-            was_listed = bound.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
+                return (
+                    "the TPM's counters went backwards, so the request could come from a cloned TPM"
+                )
+            was_listed = binding.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
-                "it is on no list any more"
+                "the endorsement key is no longer listed"
                 if was_listed and not is_listed
                 else self._unmet_demand()
             )
-        return self._doubt_about_list() if is_listed else _UNLISTED[case]
+        return self._doubt_about_list() if is_listed else _UNLISTED_REASONS[case]
 
     def _check_may_ask(self) -> None:
-        """Refuses a TPM that nobody expects, or that asks for a name to which it has no claim."""
+        """Rejects a TPM if the domain does not accept TPM requests or the requested name belongs to another machine."""
         facts, site, node = self._facts, self._site, self._node
         if self._applicant.has_disk or self._case in SAME_TPM or self._awaits_hardware():
             return
         if self._token is None and not admits_tpms(facts, site.domain):
-            raise EnrollmentRefused(
+            raise EnrollmentRejected(
                 "TPM_UNKNOWN",
-                f"domain {site.domain} has no list of endorsement keys and trusts no manufacturer; list the endorsement "
-                f"key {self._key}, or give the machine a token",
+                f"domain {site.domain} has no listed endorsement keys or trusted TPM manufacturers; "
+                f"list endorsement key {self._key}, or enroll the machine with a token",
                 domain=site.domain,
             )
-        by_token = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
-        is_enrolling = by_token is not None and (by_token.certificate or self._is_open(by_token))
+        token_enrollment = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
+        is_enrolling = token_enrollment is not None and (
+            token_enrollment.certificate or self._is_open(token_enrollment)
+        )
         if self._home is not None or is_enrolling or site.lists_node(node):
-            raise name_taken(node)
+            raise name_taken_error(node)
 
     def _awaits_hardware(self) -> bool:
-        """Tells whether a person has given up the node's keys, and no machine has come since."""
+        """Returns whether an operator has released the node's keys and no replacement machine has enrolled yet."""
         pin = AGENT_KEY.read(self._facts, self._domain, self._subject)
-        is_given_up = self._recorded is not None if pin is None else not pin.public_key
-        return self._bound is None and is_given_up
+        is_released = self._recorded is not None if pin is None else not pin.public_key
+        return self._bound is None and is_released
 
     def _unmet_demand(self) -> str:
-        if self._evidence("") or not demanding_domain(self._facts, self._domain):
+        if self._evidence("") or not domain_requiring_hardware_keys(self._facts, self._domain):
             return ""
-        return f"{self._domain} demands hardware keys, and neither a list nor a trusted manufacturer knows this TPM"
+        return (
+            f"{self._domain} requires hardware keys, but this TPM is neither listed nor certified by a "
+            "trusted manufacturer"
+        )
 
     def _doubt_about_list(self) -> str:
-        """Returns why the entry of a list is not enough."""
-        former = self._recorded.former_endorsement_keys if self._recorded is not None else ()
-        if any(key in former for key in self._applicant.manufacturers):
-            return "a list names it, but the node has given this TPM up before"
+        """Returns why a listed TPM still needs approval, or an empty string if it does not."""
+        released_keys = self._recorded.former_endorsement_keys if self._recorded is not None else ()
+        if any(key in released_keys for key in self._applicant.manufacturers):
+            return (
+                "the endorsement key is listed, but this TPM was previously released from the node"
+            )
         if self._bound is not None:
-            present = listed(self._facts, self._site.domain, self._bound.endorsement_key)
-            if present is not None and present.node == self._node:
-                return "a list names it, but also the TPM that the node has"
+            current_listing = find_listing(
+                self._facts, self._site.domain, self._bound.endorsement_key
+            )
+            if current_listing is not None and current_listing.node == self._node:
+                return (
+                    "the endorsement key is listed, but the node's current TPM is still listed too"
+                )
         elif self._case == tpm_pb2.TPM_CASE_OTHER_MACHINE and not self._awaits_hardware():
-            return "a list names it, but the node has keys in files, and this machine has not shown them"
+            return (
+                "the endorsement key is listed, but this machine has not proved that it has the node's "
+                "existing software keys"
+            )
         return ""
 
     def _waiting(self, reason: str) -> Record:
-        """Returns the record of a TPM that waits. Asking again changes it only to name a clone."""
+        """Returns the record for a TPM that awaits approval. A retry changes the record only if it reveals a clone."""
         if self._open is None:
             return self._record(reason)
         record = deepcopy(self._open)
         if self._is_clone(record):
-            record.tpm.case, record.tpm.wait_reason = tpm_pb2.TPM_CASE_CLONE, _COPIED
+            record.tpm.case, record.tpm.wait_reason = tpm_pb2.TPM_CASE_CLONE, _CLONE_REASON
         return record
 
     def _is_clone(self, request: Record) -> bool:
-        # An agent whose TPM was replaced while it ran is still heard on its old link.
+        # Exclude the requesting agent runs: if a TPM is replaced under a running agent, the agent's old connection
+        # stays active.
         runs = (request.tpm.run, self._applicant.run)
         return self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.is_heard(
             self._node, request.request_time.ToMilliseconds(), runs
         )
 
     def _is_approved_clone(self) -> bool:
-        """A copy that asks only once looks like a repair. Its approval must not lock out the node that still runs."""
+        """Returns whether an approved request has turned out to come from a clone.
+
+        A clone's first request looks like a TPM replacement. Approving it must not lock out the original node.
+        """
         request = self._open
         return (
             request is not None
-            and request.stage == int(Stage.APPROVED)
+            and request.stage == int(EnrollmentStage.APPROVED)
             and not request.tpm.needs_approval
             and self._is_clone(request)
         )
@@ -453,11 +523,11 @@ class TpmAdmission:
         return Record(
             kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
             token=applicant.token.id if applicant.token is not None else earlier_token,
-            node_spec=tokens.node_spec_of(self._token) if self._token else None,
+            node_spec=tokens.token_node_spec(self._token) if self._token else None,
             source=applicant.source,
             request_time=timestamp(self._now_ms),
             expire_time=timestamp(self._now_ms + ENROLLMENT_TTL_MS),
-            stage=Stage.PENDING if wait_reason else Stage.ISSUED,  # type: ignore[arg-type]
+            stage=EnrollmentStage.PENDING if wait_reason else EnrollmentStage.ISSUED,  # type: ignore[arg-type]
             tpm=tpm_pb2.TpmRequest(
                 node=self._node,
                 endorsement_key=self._key,
@@ -470,10 +540,12 @@ class TpmAdmission:
         )
 
     def _approver(self, approver: str) -> str:
-        """An approval holds for new keys in the same TPM."""
-        bound = self._bound
-        is_same = bound is not None and bound.endorsement_key == self._key
-        return approver or (bound.approve_principal if bound and is_same else "")
+        """Returns `approver`, or else the current binding's approver, since an approval also covers new keys in the
+        same TPM.
+        """
+        binding = self._bound
+        is_same_tpm = binding is not None and binding.endorsement_key == self._key
+        return approver or (binding.approve_principal if binding and is_same_tpm else "")
 
     def _evidence(self, approver: str) -> tpm_pb2.TpmEvidence:
         if self._key in self._listings:
@@ -486,7 +558,7 @@ class TpmAdmission:
 
     def _binding(self, approver: str) -> tpm_pb2.TpmBinding:
         applicant, now = self._applicant, timestamp(self._now_ms)
-        is_kept = self._case in SAME_TPM and not (self._is_named or self._open)
+        keeps_admit_time = self._case in SAME_TPM and not (self._is_named or self._open)
         return tpm_pb2.TpmBinding(
             endorsement_key=self._key,
             other_endorsement_keys=[key for key in applicant.manufacturers if key != self._key],
@@ -498,7 +570,7 @@ class TpmAdmission:
             tls_key=applicant.tls_key,
             secrets_key=applicant.secrets_key,
             time=now,
-            admit_time=self._bound.admit_time if self._bound and is_kept else now,
+            admit_time=self._bound.admit_time if self._bound and keeps_admit_time else now,
             former_endorsement_keys=[
                 key for key in former_keys(self._recorded) if key not in applicant.manufacturers
             ],

@@ -6,7 +6,7 @@ would withdraw every policy from the domain's nodes.
 
 from __future__ import annotations
 
-from controller.fleet.domain_rules import demanding_approval, path_to
+from controller.fleet.domain_rules import domains_requiring_approval, path_to
 from controller.fleet.facts import Facts, authority_in
 from federation.events.aspects import APPROVAL_REQUIREMENT
 from federation.events.identifiers import Key
@@ -19,12 +19,12 @@ def related_domains(facts: Facts, domain: str) -> list[str]:
 
 def approval_domains(facts: Facts, owner: str) -> list[str]:
     """Returns the domains whose approval requirement covers some of the nodes in the subtree of `owner`."""
-    return demanding_approval(facts, related_domains(facts, owner))
+    return domains_requiring_approval(facts, related_domains(facts, owner))
 
 
 def required_since_ms(facts: Facts, domain: str) -> int | None:
     """Returns since when a domain's nodes have been under an approval requirement, or None if they are not."""
-    requiring = demanding_approval(facts, path_to(facts, domain))
+    requiring = domains_requiring_approval(facts, path_to(facts, domain))
     return min((_start_ms(facts, each) for each in requiring), default=None)
 
 

@@ -5,8 +5,12 @@ Each domain checks them for its own nodes from its own facts, so the order in wh
 
 from __future__ import annotations
 
-from controller.fleet.desired.change_rules import Level, freezes_above, levels_above
-from controller.fleet.domain_rules import approval_domain_of
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    inherited_constraints,
+    inherited_freezes,
+)
+from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
@@ -20,16 +24,16 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
-def levels_for(facts: Facts, revision: Revision, domain: str) -> list[Level]:
+def levels_for(facts: Facts, revision: Revision, domain: str) -> list[ConstraintLevel]:
     """Returns the freezes, constraints and blockers that delay a revision in a domain."""
     if revision.emergency is None:
-        levels = levels_above(facts, domain)
+        levels = inherited_constraints(facts, domain)
     else:
-        levels = freezes_above(facts, domain, revision.emergency.domain)
+        levels = inherited_freezes(facts, domain, revision.emergency.domain)
     suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
     if blocker := suspended or why_changed(facts, revision) or why_missing(facts, revision, domain):
         name = resource_name(revision.owner, f"policies/{revision.policy}")
-        levels.append(Level(name, node_pb2.Constraints(), blocker=blocker))
+        levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return levels
 
 
@@ -40,7 +44,7 @@ def why_unapproved(facts: Facts, history: PolicyHistory) -> str:
     change = f"revision {history.latest.id}"
     if history.latest.is_approved:
         change = f"the new strategy or emergency override of {change}"
-    requiring = approval_domain_of(facts, history.domain)
+    requiring = find_approval_domain(facts, history.domain)
     suffix = f", as domains/{requiring} requires" if requiring else ""
     return f"another user must approve {change}{suffix}"
 

@@ -5,8 +5,12 @@ from __future__ import annotations
 import hashlib
 from typing import Final, NamedTuple
 
-from controller.fleet.desired.change_rules import Level, freezes_above, levels_above
-from controller.fleet.domain_rules import approval_domain_of
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    inherited_constraints,
+    inherited_freezes,
+)
+from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.marks import Marks, RolloutId, marks_of
 from controller.fleet.supply.admitted_content import names_software
@@ -73,19 +77,21 @@ def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
     """Returns why a job needs approval before it runs in a domain, or an empty string."""
     if job.marks.approval is not None:
         return ""
-    if names_software(job.spec.action) and (requiring := approval_domain_of(facts, domain)):
+    if names_software(job.spec.action) and (requiring := find_approval_domain(facts, domain)):
         return f"another user must approve the job, as domains/{requiring} requires"
     return "another user must approve the job" if job.spec.strategy.needs_approval else ""
 
 
-def levels_for(facts: Facts, job: Job, domain: str) -> list[Level]:
+def levels_for(facts: Facts, job: Job, domain: str) -> list[ConstraintLevel]:
     """Returns the constraints, freezes and missing approval that hold back a job in a domain."""
     emergency = job.emergency
     levels = (
-        freezes_above(facts, domain, emergency.domain) if emergency else levels_above(facts, domain)
+        inherited_freezes(facts, domain, emergency.domain)
+        if emergency
+        else inherited_constraints(facts, domain)
     )
     if reason := why_unapproved(facts, job, domain):
-        levels.append(Level(job.name, node_pb2.Constraints(), blocker=reason))
+        levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return levels
 
 

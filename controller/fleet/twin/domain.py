@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.domain_rules import (
-    approval_domain_of,
-    demanding_domain,
-    drift_correction_in,
-    quarantine_rules_in,
+    domain_requiring_hardware_keys,
+    effective_drift_correction,
+    effective_quarantine_rules,
+    find_approval_domain,
 )
 from controller.fleet.facts import (
     Facts,
@@ -123,10 +123,10 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
             facts, siblings_by_key(facts, domain, subject, DOMAIN_ASPECTS)
         ),
         as_of_time=freshness.as_of(domain),
-        effective_drift_correction=drift_correction_in(facts, domain),
-        effective_quarantine=quarantine_rules_in(facts, domain),
-        hardware_keys_domain=demanding_domain(facts, domain),
-        approval_domain=approval_domain_of(facts, domain),
+        effective_drift_correction=effective_drift_correction(facts, domain),
+        effective_quarantine=effective_quarantine_rules(facts, domain),
+        hardware_keys_domain=domain_requiring_hardware_keys(facts, domain),
+        approval_domain=find_approval_domain(facts, domain),
     )
     if record is not None:
         resource.authority.record.CopyFrom(record)

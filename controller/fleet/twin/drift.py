@@ -23,7 +23,7 @@ from controller.fleet.configuration_drift import (
 from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
-    PolicyAt,
+    PolicyAtRevision,
     policy_to_follow,
 )
 from controller.fleet.drift_waivers import (
@@ -317,7 +317,7 @@ def _applicable_components(
     return specs
 
 
-def _rules_of(policies: Sequence[PolicyAt]) -> ComparisonRules:
+def _rules_of(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:
     return merge_drift_rules(
         (policy.spec.drift_rules, policy.spec.enforced)
         for policy in policies

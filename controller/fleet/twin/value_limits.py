@@ -13,13 +13,13 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
-from controller.fleet.desired.effective import PolicyAt
+from controller.fleet.desired.effective import PolicyAtRevision
 from federation.errors import InvalidWrite
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2
 
 #: The limits that apply to a node: by value, the policy that sets it, and the limit.
-Limits = dict[str, tuple[PolicyAt, policy_pb2.ValueLimit]]
+Limits = dict[str, tuple[PolicyAtRevision, policy_pb2.ValueLimit]]
 
 #: Most limits of one policy: as many as a component can report values.
 MAX_VALUE_LIMITS = 64
@@ -36,7 +36,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*(\.[A-Za-z0-9_-]+)+")
 _KINDS = (("min", "max"), ("allowed",), ("min_time_left", "max_age"))
 
 
-def limits_for(policies: Iterable[PolicyAt]) -> Limits:
+def limits_for(policies: Iterable[PolicyAtRevision]) -> Limits:
     """Returns the limits that the policies of a node set. `policies` goes from the root down. For each value, the
     nearer policy wins, unless one above it is enforced.
     """

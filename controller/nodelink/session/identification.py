@@ -16,8 +16,8 @@ from controller.auth.client_identity import CertificateAuthenticator, current_cl
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.domain_rules import demanding_domain
-from controller.fleet.enrollment.enrollments import certificate_of
+from controller.fleet.domain_rules import domain_requiring_hardware_keys
+from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.facts import Home, home_of
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
@@ -186,7 +186,7 @@ class Identification:
         if (
             binding is None
             and not pinned_key(facts, home.domain, node)
-            and (demanding := demanding_domain(facts, home.domain))
+            and (demanding := domain_requiring_hardware_keys(facts, home.domain))
             and not self._may_have_key_files(home, certificate_owner)
         ):
             raise ConnectionRejected(
@@ -201,7 +201,9 @@ class Identification:
         if certificate_owner.identity.kind is Kind.RELAY:
             spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}")
             return spec is None or spec.kind == node_pb2.NODE_KIND_RELAY
-        admitted = {hashlib.sha256(certificate_of(facts, certificate_owner.domain, node)).digest()}
+        admitted = {
+            hashlib.sha256(read_issued_certificate(facts, certificate_owner.domain, node)).digest()
+        }
         if chain := TRUST_CHAIN.read(facts, home.domain, f"nodes/{node}"):
             admitted |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
         line = (bytes.fromhex(certificate_owner.fingerprint), *certificate_owner.renewed_from)

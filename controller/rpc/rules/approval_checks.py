@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.auth.roles import Role
-from controller.fleet.desired.software import added_releases, releases_in
-from controller.fleet.domain_rules import approval_domain_of, demanding_approval, path_to
+from controller.fleet.desired.software import added_releases, declared_releases
+from controller.fleet.domain_rules import domains_requiring_approval, find_approval_domain, path_to
 from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.revisions.history import histories_along
 from controller.fleet.rollouts.jobs import Job, job_of
@@ -42,7 +42,7 @@ def check_node(change: FactChange) -> None:
     if aspect == DESIRED_STATE:
         # This includes a version that an enforced policy overrules at present.
         current = change.key.read(change.before) or node_pb2.DesiredState()
-        if added := releases_in(change.new) - releases_in(current):
+        if added := declared_releases(change.new) - declared_releases(current):
             raise _rejected(approval_domain, f"{subject} would get {min(added)}")
     if exists(change.before, domain, subject):
         _check_same_software(change, domain, approval_domain)
@@ -55,7 +55,7 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
         return
     target_path = path_to(change.after, target)
     departed = [each for each in path_to(change.after, source) if each not in target_path]
-    for ancestor in demanding_approval(change.after, departed):
+    for ancestor in domains_requiring_approval(change.after, departed):
         change.require(Role.DOMAIN_ADMIN, ancestor, "moving a node out of an approval requirement")
     if approval_domain := _approval_domain(change, target):
         _check_same_software(change, target, approval_domain)
@@ -90,7 +90,7 @@ def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
 
 
 def _approval_domain(change: FactChange, domain: str) -> str:
-    return change.once(("approval", domain), lambda: approval_domain_of(change.after, domain))
+    return change.once(("approval", domain), lambda: find_approval_domain(change.after, domain))
 
 
 def _rejected(approval_domain: str, problem: str) -> WrongState:

@@ -13,9 +13,9 @@ from typing import Final
 
 from controller.fleet.desired.software import (
     added_releases,
+    declared_releases,
     may_change_versions,
-    releases_in,
-    written_along,
+    written_policies_on_path,
 )
 from controller.fleet.facts import exists
 from controller.fleet.lifecycle.stages import Stage, stage_of
@@ -67,7 +67,7 @@ def permissions_to_run(action: command_pb2.Action) -> Permissions:
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
     """Returns the flags that are needed to approve, resume, retry or otherwise advance the rollout of a policy."""
-    return POLICIES + _versions_if(any(releases_in(each.spec) for each in history.revisions))
+    return POLICIES + _versions_if(any(declared_releases(each.spec) for each in history.revisions))
 
 
 def _versions_if(is_changed: bool) -> Permissions:
@@ -75,16 +75,19 @@ def _versions_if(is_changed: bool) -> Permissions:
 
 
 def _sets_versions(change: FactChange) -> bool:
-    declared = releases_in(change.old) if change.old is not None else frozenset()
-    return change.new is not None and releases_in(change.new) != declared
+    declared = declared_releases(change.old) if change.old is not None else frozenset()
+    return change.new is not None and declared_releases(change.new) != declared
 
 
 def _of_policy(change: FactChange[policy_pb2.PolicySpec]) -> Permissions:
     """Besides a new version, an edit can uncover another policy's version, or restart a stopped rollout of one."""
-    old, new = (written_along(facts, change.key.domain) for facts in (change.before, change.after))
+    old, new = (
+        written_policies_on_path(facts, change.key.domain)
+        for facts in (change.before, change.after)
+    )
     history = history_before(change)
-    stable = releases_in(history.stable.spec) if history.stable else frozenset()
-    is_pending = change.new is not None and not releases_in(change.new) <= stable
+    stable = declared_releases(history.stable.spec) if history.stable else frozenset()
+    is_pending = change.new is not None and not declared_releases(change.new) <= stable
     return POLICIES + _versions_if(
         _sets_versions(change) or is_pending or may_change_versions(old, new)
     )

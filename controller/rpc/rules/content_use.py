@@ -7,7 +7,7 @@ from itertools import chain
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.effective import (
-    Level,
+    StateDeclaration,
 )
 from controller.fleet.facts import resource_name
 from controller.fleet.revisions.approvals import related_domains
@@ -110,7 +110,7 @@ def _revisions_naming(facts: Scan, release: Claim) -> Iterator[str]:
                 yield subject.partition(".")[2]
 
 
-def _names(declared: Level | command_pb2.ApplyConfig, release: Claim) -> bool:
+def _names(declared: StateDeclaration | command_pb2.ApplyConfig, release: Claim) -> bool:
     return any(
         covers(release, declared.components[name].target_version, name)
         for name in declared.components

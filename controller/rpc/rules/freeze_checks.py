@@ -12,9 +12,9 @@ from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet.commands.messages import changes_node
 from controller.fleet.desired.change_rules import (
-    Level,
+    ConstraintLevel,
     check_levels,
-    freezes_above,
+    inherited_freezes,
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.edits import is_same_revision
@@ -35,7 +35,7 @@ def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses an emergency that a freeze would hold back. Raises `AccessDenied`."""
     command = change.written
     if command.override_constraints and changes_node(command.action):
-        freezes = freezes_above(change.after, change.key.domain, command.override_domain)
+        freezes = inherited_freezes(change.after, change.key.domain, command.override_domain)
         for domain, reason in _active(freezes, change.after.wall_ms):
             change.require(OVERRIDING_ROLE, domain, f"{_OVERRIDING}; {reason}")
 
@@ -54,7 +54,7 @@ def authorize_emergency(
     emergency the caller must learn that immediately.
     """
     facts, topmost = context.proposal, authorizer.topmost(OVERRIDING_ROLE, caller, domain)
-    for frozen, why in _active(freezes_above(facts, domain, topmost), facts.wall_ms):
+    for frozen, why in _active(inherited_freezes(facts, domain, topmost), facts.wall_ms):
         authorizer.require(OVERRIDING_ROLE, f"{_OVERRIDING} ({why})", caller, frozen)
     audit_override(context, caller, [domain], resource, reason)
     return EmergencyOverride(reason=reason, domain=topmost, principal=caller.principal)
@@ -80,7 +80,7 @@ def check_strategy(change: FactChange[policy_pb2.PolicySpec]) -> None:
         change.require(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
     # Even after a new revision, an abort would make the stable one the target again.
     if stable and stable.marks.emergency:
-        freezes = freezes_above(change.after, domain, domain)
+        freezes = inherited_freezes(change.after, domain, domain)
         for _, reason in _active(freezes, change.after.wall_ms):
             change.require(OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}")
 
@@ -91,13 +91,13 @@ def check_move(change: FactChange[facts_pb2.Placement]) -> None:
         return
     target_path = path_to(change.after, change.written.domain)
     for domain, reason in _active(
-        freezes_above(change.after, change.key.domain), change.after.wall_ms
+        inherited_freezes(change.after, change.key.domain), change.after.wall_ms
     ):
         if domain not in target_path:
             change.require(OVERRIDING_ROLE, domain, f"moving a node out of a freeze; {reason}")
 
 
-def _active(freezes: Iterable[Level], now_ms: int) -> Iterator[tuple[str, str]]:
+def _active(freezes: Iterable[ConstraintLevel], now_ms: int) -> Iterator[tuple[str, str]]:
     """Yields the domain and the description of each freeze that is active."""
     for level in freezes:
         if reasons := check_levels([level], now_ms).reasons:

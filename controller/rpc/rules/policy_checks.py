@@ -19,20 +19,20 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.auth.roles import Role
 from controller.fleet.desired.effective import (
-    PolicyAt,
+    PolicyAtRevision,
     effective_state,
-    named_policy,
+    get_declared_versions,
     node_declaration,
-    policies_along,
-    policies_at,
-    policies_of_node,
-    versions_in,
+    policies_at_revisions,
+    policies_on_path,
+    referenced_policy_id,
+    select_node_policies,
 )
-from controller.fleet.desired.software import stable_along, written_along
-from controller.fleet.desired.sources import deciding
+from controller.fleet.desired.software import stable_policies_on_path, written_policies_on_path
+from controller.fleet.desired.sources import winning_contributions
 from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
-from controller.fleet.enrollment.hardware import node_spec_of
+from controller.fleet.enrollment.hardware import entry_node_spec
 from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import histories_in, history_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -58,18 +58,18 @@ from souverix.v1 import (
 _Node = tuple[str, str]
 
 #: Returns one revision of each policy on a domain's path.
-_Reader = Callable[[Facts, str], list[PolicyAt]]
+_Reader = Callable[[Facts, str], list[PolicyAtRevision]]
 
 
 class _Governed(NamedTuple):
     """A node under a policy that is enforced against the caller."""
 
-    policy: PolicyAt
+    policy: PolicyAtRevision
     domain: str
 
     def versions(self) -> Iterator[tuple[str, str]]:
         """Yields the versions that the policy gives the node, each with its component."""
-        for declared, version in versions_in(self.policy.spec).items():
+        for declared, version in get_declared_versions(self.policy.spec).items():
             yield version, declared.component
 
 
@@ -93,7 +93,7 @@ def check_join_token(change: FactChange[facts_pb2.JoinTokenRecord]) -> None:
 def check_endorsement_key(change: FactChange[endorsement_pb2.EndorsementKeySpec]) -> None:
     """Listing a TPM requires the same permissions as creating its node."""
     if change.new is not None and change.new.tags:
-        _check_future_node(change, node_spec_of(change.new))
+        _check_future_node(change, entry_node_spec(change.new))
 
 
 def _check_future_node(change: FactChange, spec: node_pb2.NodeSpec) -> None:
@@ -182,7 +182,7 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
         return
     subject = change.key.subject
     current = (
-        policies_of_node(change.before, source, subject, _policies_along(change, source))
+        select_node_policies(change.before, source, subject, _policies_along(change, source))
         if source
         else []
     )
@@ -193,14 +193,16 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
                 _require_operator(change, policy)
         return
     # The node can get any of these revisions, and their selectors can differ.
-    for read in (*_IN_EFFECT, written_along):
+    for read in (*_IN_EFFECT, written_policies_on_path):
         before = (
-            policies_of_node(change.before, source, subject, _policies_along(change, source, read))
+            select_node_policies(
+                change.before, source, subject, _policies_along(change, source, read)
+            )
             if source
             else []
         )
         along = _policies_along(change, target, read)
-        for policy in policies_of_node(change.after, target, subject, along):
+        for policy in select_node_policies(change.after, target, subject, along):
             if policy.spec.tags and all(policy.name != each.name for each in before):
                 _check_entry(change, policy, target, along)
     guarded = {policy.name: policy for policy in current if _is_guarded(change, policy)}
@@ -222,12 +224,15 @@ def _effects(change: FactChange, facts: Facts, domain: str, read: _Reader) -> se
         if node.matches(policy.spec) or not _has_namesake(facts, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():
-        decided = [*deciding(values).items(), *(((), e) for e in values[-1:] if not e.merges)]
+        decided = [
+            *winning_contributions(values).items(),
+            *(((), e) for e in values[-1:] if not e.merges),
+        ]
         effects |= {(value.source, f"{field} {keys}") for keys, value in decided}
     return effects
 
 
-def _has_namesake(facts: Facts, policy: PolicyAt, domain: str) -> bool:
+def _has_namesake(facts: Facts, policy: PolicyAtRevision, domain: str) -> bool:
     """Returns whether a policy with the same ID was ever written further down the path to `domain`.
 
     An approval or a rollback can put that policy into effect without passing these checks. It then replaces `policy`
@@ -238,13 +243,15 @@ def _has_namesake(facts: Facts, policy: PolicyAt, domain: str) -> bool:
     return any(history_of(facts, each, policy.policy).revisions for each in downstream)
 
 
-def _check_entry(change: FactChange, policy: PolicyAt, domain: str, along: list[PolicyAt]) -> None:
+def _check_entry(
+    change: FactChange, policy: PolicyAtRevision, domain: str, along: list[PolicyAtRevision]
+) -> None:
     """Checks that the caller may read a policy, or can read it already from a node of the domain."""
 
     def applies_already() -> bool:
         facts = Scan(change.after.state)
         return any(
-            policy in policies_of_node(facts, *node, along)
+            policy in select_node_policies(facts, *node, along)
             for node in samples_for(policy, {domain}, change.after.state, change.nodes)
         )
 
@@ -280,14 +287,14 @@ def _governed(
         )
     facts = Scan(change.after.state)
     for domain, subject in nodes if guarded else ():
-        for policy in policies_of_node(
+        for policy in select_node_policies(
             facts, domain, subject, _policies_along(change, domain, read)
         ):
             if policy.name in guarded:
                 yield _Governed(policy, domain)
 
 
-def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt) -> bool:
+def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
     """Returns whether a command sets another version, payload, configuration or updater than a policy does."""
     for name in set(apply.components) & set(policy.spec.components):
         sent, enforced = apply.components[name], policy.spec.components[name]
@@ -307,7 +314,7 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt) -> bool:
     return False
 
 
-def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAt) -> Struct:
+def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAtRevision) -> Struct:
     """Returns what one of a policy's configurations makes of a document."""
     if policy.spec.configuration_mode == node_pb2.CONFIGURATION_MODE_REPLACE:
         return configuration
@@ -316,15 +323,16 @@ def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAt) -> S
     return merged
 
 
-def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
+def _is_named_below(change: FactChange, policy: PolicyAtRevision) -> bool:
     """Tells whether a node in the domain of the change, or below, names a policy's id."""
     facts = Scan(change.after.state)
     return any(
-        named_policy(facts, *node) == policy.policy for node in _samples_below(change, policy)
+        referenced_policy_id(facts, *node) == policy.policy
+        for node in _samples_below(change, policy)
     )
 
 
-def _samples_below(change: FactChange, policy: PolicyAt) -> Iterator[_Node]:
+def _samples_below(change: FactChange, policy: PolicyAtRevision) -> Iterator[_Node]:
     state = change.after.state
     return samples_for(policy, set(live_subtree(state, change.key.domain)), state, change.nodes)
 
@@ -343,40 +351,44 @@ def _has_foreign_policy(change: FactChange, domain: str) -> bool:
     )
 
 
-def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAt]:
-    """Like `policies_along`, but ignores downstream approval requirements, which must not suspend enforcement."""
+def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+    """Like `policies_on_path`, but ignores downstream approval requirements, which must not suspend enforcement."""
     histories = (each for owner in path_to(facts, domain) for each in histories_in(facts, owner))
-    return policies_at((each, each.current) for each in histories)
+    return policies_at_revisions((each, each.current) for each in histories)
 
 
 #: The revisions that nodes have, or can get without another approval.
-_IN_EFFECT: Final[tuple[_Reader, ...]] = (_current_at_owners, policies_along, stable_along)
+_IN_EFFECT: Final[tuple[_Reader, ...]] = (
+    _current_at_owners,
+    policies_on_path,
+    stable_policies_on_path,
+)
 
 
 def _policies_along(
     change: FactChange,
     domain: str,
     read: _Reader = _current_at_owners,
-) -> list[PolicyAt]:
+) -> list[PolicyAtRevision]:
     return change.once((read, domain), lambda: read(change.before, domain))
 
 
-def _guarded(change: FactChange) -> list[PolicyAt]:
+def _guarded(change: FactChange) -> list[PolicyAtRevision]:
     """Returns the policies above the change that are enforced against the caller."""
     domain = change.key.domain
     along = _policies_along(change, domain) if _has_foreign_policy(change, domain) else []
     return [each for each in along if _is_guarded(change, each)]
 
 
-def _is_guarded(change: FactChange, policy: PolicyAt) -> bool:
+def _is_guarded(change: FactChange, policy: PolicyAtRevision) -> bool:
     """Tells whether a policy is enforced against the caller."""
     return policy.spec.enforced and not change.has_role(Role.OPERATOR, policy.domain)
 
 
-def _require_operator(change: FactChange, policy: PolicyAt) -> None:
+def _require_operator(change: FactChange, policy: PolicyAtRevision) -> None:
     change.require(Role.OPERATOR, policy.domain, f"taking a node out of the enforced {policy.name}")
 
 
-def _require_viewer(change: FactChange, policy: PolicyAt) -> None:
+def _require_viewer(change: FactChange, policy: PolicyAtRevision) -> None:
     action = f"bringing a node under a policy of {policy.domain} that applies to no node of its domain yet"
     change.require(Role.VIEWER, policy.domain, action)

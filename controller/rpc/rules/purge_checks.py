@@ -5,14 +5,18 @@ from __future__ import annotations
 from functools import partial
 
 from controller.fleet.desired.effective import (
-    Level,
-    PolicyAt,
+    PolicyAtRevision,
+    StateDeclaration,
     effective_state,
-    effective_state_by,
-    in_precedence,
-    policies_along,
+    merge_policies,
+    policies_on_path,
+    sort_by_precedence,
 )
-from controller.fleet.desired.software import stable_along, uncovered_purge, written_along
+from controller.fleet.desired.software import (
+    describe_exposed_purge,
+    stable_policies_on_path,
+    written_policies_on_path,
+)
 from controller.fleet.facts import exists, resource_name
 from controller.rpc.rules.change import FactChange
 from federation.errors import WrongState
@@ -28,12 +32,14 @@ def check_node(change: FactChange) -> None:
         return
     own = DESIRED_STATE.read(change.before, domain, subject)
     target = change.new.domain if aspect == PLACEMENT else domain
-    for read in (policies_along, stable_along):
+    for read in (policies_on_path, stable_policies_on_path):
         along = change.once((read, domain), partial(read, change.before, domain))
         if any(_purges(each.spec) for each in along) or (own is not None and _purges(own)):
             old = effective_state(change.before, domain, subject, along)
             new = effective_state(change.after, target, subject, read(change.after, target))
-            if reason := uncovered_purge(old, new, [subject] if aspect == DESIRED_STATE else []):
+            if reason := describe_exposed_purge(
+                old, new, [subject] if aspect == DESIRED_STATE else []
+            ):
                 raise WrongState(reason, subject=subject)
 
 
@@ -42,23 +48,30 @@ def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
     edited = (
-        [PolicyAt(domain, subject.partition("/")[2], change.new)] if change.new is not None else []
+        [PolicyAtRevision(domain, subject.partition("/")[2], change.new)]
+        if change.new is not None
+        else []
     )
     # Nodes keep a purge in a stable revision until the edit that withdraws it has been approved and rolled out.
-    for along in (written_along(change.before, domain), stable_along(change.before, domain)):
+    for along in (
+        written_policies_on_path(change.before, domain),
+        stable_policies_on_path(change.before, domain),
+    ):
         own = [each for each in along if each.name == name]
         for other in (each for each in along if each.name != name):
             tags = {tag for each in (other, *own) for tag in each.spec.tags}
             if any(_purges(each.spec) for each in (other, *own)):
                 old, new = (
-                    effective_state_by(
-                        in_precedence(e for e in (other, *mine) if tags.issuperset(e.spec.tags))
+                    merge_policies(
+                        sort_by_precedence(
+                            e for e in (other, *mine) if tags.issuperset(e.spec.tags)
+                        )
                     )
                     for mine in (own, edited)
                 )
-                if reason := uncovered_purge(old, new):
+                if reason := describe_exposed_purge(old, new):
                     raise WrongState(reason, subject=name)
 
 
-def _purges(level: Level) -> bool:
+def _purges(level: StateDeclaration) -> bool:
     return any(each.updater == PURGED for each in level.components.values())

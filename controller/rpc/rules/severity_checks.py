@@ -8,7 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from controller.fleet.desired.release_review import ReviewedRelease, releases_of, versions_named
+from controller.fleet.desired.release_review import (
+    ReviewedRelease,
+    requested_versions,
+    resolve_releases,
+)
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software
@@ -59,18 +63,18 @@ def check_versions(change: FactChange[Any]) -> None:
         known += (
             r.spec for r in history.revisions if r is history.stable or (is_undo and r.is_stable)
         )
-    versions = versions_named(supply_policy, domain, change.new)
+    versions = requested_versions(supply_policy, domain, change.new)
     for each in known:
-        versions -= versions_named(supply_policy, domain, each)
-    _check(change, releases_of(supply_policy, domain, versions))
+        versions -= requested_versions(supply_policy, domain, each)
+    _check(change, resolve_releases(supply_policy, domain, versions))
 
 
 def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a new command or job that names a version."""
     if change.old is None and names_software(change.written.action) and _has_limit(change):
         supply_policy, domain = _supply_policy(change), change.key.domain
-        versions = versions_named(supply_policy, domain, change.written.action)
-        _check(change, releases_of(supply_policy, domain, versions))
+        versions = requested_versions(supply_policy, domain, change.written.action)
+        _check(change, resolve_releases(supply_policy, domain, versions))
 
 
 def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:

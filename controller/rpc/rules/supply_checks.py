@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.desired.effective import Level, versions_in
+from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import names_software, why_not_admitted
 from controller.rpc.rules.change import FactChange
@@ -22,15 +22,15 @@ def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -
             raise NotVerified(reason, domain=domain)
 
 
-def check_versions(change: FactChange[Level]) -> None:
+def check_versions(change: FactChange[StateDeclaration]) -> None:
     """Rejects a new version in a policy or override that its domain does not admit. Raises `NotVerified`.
 
     A version that is already declared may stay, and is held back where it would apply.
     """
     supply_policy, domain = _supply_policy(change), change.key.domain
     old, new = change.old, change.new
-    old_versions = versions_in(old) if old is not None else {}
-    for declared, version in versions_in(new).items() if new is not None else ():
+    old_versions = get_declared_versions(old) if old is not None else {}
+    for declared, version in get_declared_versions(new).items() if new is not None else ():
         component = declared.component
         if old_versions.get(declared) != version and not supply_policy.admits(
             domain, version, component

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.desired.effective import (
-    Level,
+    StateDeclaration,
     effective_state,
-    effective_state_of_all,
-    policies_along,
-    versions_in,
+    get_declared_versions,
+    merge_untagged_policies,
+    policies_on_path,
 )
 from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_along
@@ -66,14 +66,18 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
     domains = list(state.authority.subtree_of(root_domain))
     wanted, machines = set[_Wanted](), defaultdict[str, set[_Machine]](set)
     for domain in domains:
-        along, own = policies_along(state, domain), set[_Machine]()
-        changing = {f.component for each in _targets(state, domain) for f in versions_in(each)}
+        along, own = policies_on_path(state, domain), set[_Machine]()
+        changing = {
+            f.component for each in _targets(state, domain) for f in get_declared_versions(each)
+        }
         async for node, machine in _nodes(state, domain, supply_policy):
             own.add(machine)
             desired = effective_state(
                 node.facts, domain, node.subject, along, supply_policy
             ).desired
-            releases = node.releases() | {(f.component, v) for f, v in versions_in(desired).items()}
+            releases = node.releases() | {
+                (f.component, v) for f, v in get_declared_versions(desired).items()
+            }
             # A disconnected zone reports its steps too late. What a node runs now will be its rollback target.
             releases |= {
                 (c.name, c.version) for c in node.report.actual.components if c.name in changing
@@ -85,10 +89,10 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
         _Wanted(domain, declared.component, version, machine)
         for domain in domains
         for level in (
-            effective_state_of_all(policies_along(state, domain)).desired,
+            merge_untagged_policies(policies_on_path(state, domain)).desired,
             *_targets(state, domain),
         )
-        for declared, version in versions_in(level).items()
+        for declared, version in get_declared_versions(level).items()
         for machine in machines[domain] or [_Machine()]
     }
     return _distinct(content for each in wanted for content in _contents(supply_policy, each))
@@ -109,7 +113,7 @@ async def payloads_for_undo(state: State, root_domain: str) -> dict[str, str]:
             _Wanted(domain, field.component, version, machine): history.name
             for history in histories
             for revision in history.with_releases[1:]
-            for field, version in versions_in(revision.spec).items()
+            for field, version in get_declared_versions(revision.spec).items()
             for machine in machines
         }
     return {
@@ -144,7 +148,7 @@ async def _nodes(
         yield assignments.of(subject), _Machine(platform.architecture, platform.hardware_model)
 
 
-def _targets(state: State, domain: str) -> Iterator[Level]:
+def _targets(state: State, domain: str) -> Iterator[StateDeclaration]:
     """Yields the revisions that a rollout, a rollback or an approval may bring to the nodes of a domain."""
     for history in histories_along(state, domain):
         if history.is_staged or history.awaits_approval:

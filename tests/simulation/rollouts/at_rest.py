@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.rollouts.status import rollout_message
-from controller.fleet.domain_rules import drift_correction_in
+from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.facts import exists
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import delays_of
@@ -129,7 +129,7 @@ class AtRest:
             return
         assigned = twin.declaration.merge(rollouts.specs(twin.pins)).get(name, {})
         is_corrected = (
-            drift_correction_in(self._state, twin.node.domain)
+            effective_drift_correction(self._state, twin.node.domain)
             == domain_pb2.DRIFT_CORRECTION_CORRECT
         )
         needs_command = not is_corrected and (

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
-    Level,
-    PolicyAt,
+    PolicyAtRevision,
+    StateDeclaration,
     effective_state,
-    effective_state_by,
-    policies_along,
+    merge_policies,
+    policies_on_path,
 )
 from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_in, history_of
@@ -46,12 +46,12 @@ class Fix(NamedTuple):
         """The option that declares the version."""
         return "--version", f"{self.component}={self.version}"
 
-    def version_in(self, level: Level) -> str:
+    def version_in(self, level: StateDeclaration) -> str:
         """Returns the version of the component that a policy or desired state declares, or an empty string."""
         spec = level.components.get(self.component)
         return spec.target_version if spec else ""
 
-    def is_declared_in(self, level: Level) -> bool:
+    def is_declared_in(self, level: StateDeclaration) -> bool:
         """Returns whether a policy or desired state declares this version or a later one."""
         declared = self.version_in(level)
         return declared == self.version or is_downgrade(declared, self.version)
@@ -62,7 +62,7 @@ class FixCommands:
 
     def __init__(self, state: State, supply_policy: AdmissionPolicy, home: str) -> None:
         self._state, self._supply_policy, self._home = state, supply_policy, home
-        self._along = functools.cache(functools.partial(policies_along, state))
+        self._along = functools.cache(functools.partial(policies_on_path, state))
         self._effective = functools.cache(self._effective_state)
 
     def command_for(self, fix: Fix, nodes: Iterable[str]) -> Command:
@@ -94,13 +94,13 @@ class FixCommands:
             return override
         return self._zone_patch(fix, set(policy.spec.tags if policy else ())) or override
 
-    def _can_edit(self, fix: Fix, policy: PolicyAt) -> bool:
+    def _can_edit(self, fix: Fix, policy: PolicyAtRevision) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
         return self._state.authority.is_within(policy.domain, self._home) and bool(
             self._supply_policy.artifact(policy.domain, fix.version, fix.component)
         )
 
-    def _edit(self, fix: Fix, policy: PolicyAt) -> Command:
+    def _edit(self, fix: Fix, policy: PolicyAtRevision) -> Command:
         name = f"{policy.domain}/{policy.policy}"
         # The latest edit differs from `policy.spec` while it awaits approval.
         latest = history_of(self._state, policy.domain, policy.policy).spec
@@ -117,7 +117,7 @@ class FixCommands:
             if is_weaker and is_downgrade(fix.version_in(policy.spec), fix.version):
                 node_tags = tags.union(policy.spec.tags)
                 selected = [each for each in policies if node_tags.issuperset(each.spec.tags)]
-                if effective_state_by(selected).decided_by.get(str(field)) == policy.name:
+                if merge_policies(selected).decided_by.get(str(field)) == policy.name:
                     return True
         return False
 

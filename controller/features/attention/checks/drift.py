@@ -18,7 +18,7 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.drift_onset import onset_of, step_times_ms, values_outside
+from controller.fleet.drift_onset import find_drift_onset, limit_violations, step_times_ms
 from controller.fleet.facts import optional_ms, some_of
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.twin.component_drift import DriftObject
@@ -82,7 +82,7 @@ def _drift_since_ms(node: CheckedNode) -> int:
     """Returns when the drift can have begun. That is when the declarations it differs from were written, or when the
     node last applied something, or when a measured date left its limit. These times do not change with every report.
     """
-    onset, report_ms = onset_of(node.drift), node.report_ms or 0
+    onset, report_ms = find_drift_onset(node.drift), node.report_ms or 0
     applied_ms = optional_ms(node.report, "last_applied_time")
     times_ms = (
         onset.policies_ms,
@@ -144,7 +144,7 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     its desired state: otherwise nobody wants the update any more. Measured values are no part of that state.
     """
     stuck = node_pb2.UPDATE_STATE_STUCK
-    is_as_desired = len(node.drift.assigned_objects) == len(values_outside(node.drift))
+    is_as_desired = len(node.drift.assigned_objects) == len(limit_violations(node.drift))
     states = {stuck} if is_as_desired else UNSUCCESSFUL_STATES.keys()
     failed = [
         (component.name, last)

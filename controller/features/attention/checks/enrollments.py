@@ -6,7 +6,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.fact_check import CheckContext, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.enrollment.enrollments import Record
-from controller.fleet.enrollment.stages import Stage, stage_at
+from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
 from federation.events.aspects import ENROLLMENT
 from souverix.v1 import attention_pb2, tpm_pb2
 
@@ -54,7 +54,7 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
     record = ENROLLMENT.read(context.facts, domain, subject)
     if record is not None and record.HasField("tpm"):
         return _check_tpm(record, domain, subject, context.now_ms)
-    if record is None or stage_at(record, context.now_ms) is not Stage.PENDING:
+    if record is None or stage_at(record, context.now_ms) is not EnrollmentStage.PENDING:
         return CheckResult()
     node = subject.partition("/")[2]
     condition = Condition(
@@ -76,13 +76,17 @@ def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckR
     came = f"TPM {tpm.endorsement_key[:16]} came from {record.source} as {tpm.node}"
     message = f"{came}, and awaits approval, because {tpm.wait_reason}"
     step = f"souverixctl describe enrollment {name}"
-    if stage is Stage.ISSUED and tpm.case in _NEW_KEYS and now_ms < since_ms + CLEARED_SHOWN_MS:
+    if (
+        stage is EnrollmentStage.ISSUED
+        and tpm.case in _NEW_KEYS
+        and now_ms < since_ms + CLEARED_SHOWN_MS
+    ):
         kind, severity, until_ms = TPM_CLEARED, Severity.LOW, since_ms + CLEARED_SHOWN_MS
         message = (
             f"{tpm.node} has enrolled again from {record.source}, with the same TPM {_NEW_KEYS[tpm.case]}; if nobody "
             "has repaired it, revoke its certificates"
         )
-    elif stage is not Stage.PENDING:
+    elif stage is not EnrollmentStage.PENDING:
         return CheckResult()
     elif tpm.case == tpm_pb2.TPM_CASE_CLONE:
         kind, severity = NODE_CLONED, Severity.HIGH

@@ -10,11 +10,11 @@ from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.desired.effective import (
-    PolicyAt,
-    declared_in,
-    effective_state_by,
-    policies_at,
-    versions_in,
+    PolicyAtRevision,
+    get_declared_versions,
+    list_declared_fields,
+    merge_policies,
+    policies_at_revisions,
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.facts import Facts, authority_in, is_retired, some_of, state_of
@@ -131,8 +131,8 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
         or spec.HasField("drift_rules")
     ):
         return
-    versions = versions_in(spec)
-    if not versions or len(versions) != len(declared_in(spec)):
+    versions = get_declared_versions(spec)
+    if not versions or len(versions) != len(list_declared_fields(spec)):
         return
     ancestors = path_to(facts, history.owner)[:-1]
     # A patch overrides on purpose the revisions that its writer knew to be stable.
@@ -144,12 +144,12 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     }
     if not stable_since_ms:
         return
-    others = policies_at(
+    others = policies_at_revisions(
         (e, e.stable) for e in histories_along(facts, history.owner) if e.name != history.name
     )
     since_ms = current.time_ms
     for field, version in versions.items():
-        declaring = [each for each in others if field in versions_in(each.spec)]
+        declaring = [each for each in others if field in get_declared_versions(each.spec)]
         inherited_ms = [stable_since_ms[e.name] for e in declaring if e.name in stable_since_ms]
         if not inherited_ms:
             return
@@ -163,12 +163,12 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
 
 
 def _versions_for(
-    policies: Sequence[PolicyAt], tags: Iterable[str], component: str
+    policies: Sequence[PolicyAtRevision], tags: Iterable[str], component: str
 ) -> Iterator[str]:
     """Yields the version that `policies` give a node with `tags` and the tags of each policy in turn."""
     for policy in policies:
         node_tags = {*tags, *policy.spec.tags}
-        merged = effective_state_by([e for e in policies if node_tags.issuperset(e.spec.tags)])
+        merged = merge_policies([e for e in policies if node_tags.issuperset(e.spec.tags)])
         yield merged.desired.components[component].target_version
 
 

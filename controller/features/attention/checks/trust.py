@@ -19,7 +19,7 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.record import format_findings, integrity_at, recorded_integrity
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.desired.effective import versions_in
+from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.facts import Facts, domains_of, effective_ms
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -140,7 +140,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     )
     declared = (
         (version, governed_field.component)
-        for governed_field, version in versions_in(effective.desired).items()
+        for governed_field, version in get_declared_versions(effective.desired).items()
     )
 
     def first_unverified(versions: Iterable[tuple[str, str]]) -> str:

@@ -182,7 +182,7 @@ async def test_another_process_has_the_binding_and_not_the_challenge(
 async def test_strangers_wait_within_bounds_and_take_no_name(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(enrollments, "MAX_PENDING_UNPROVED", 1)
+    monkeypatch.setattr(enrollments, "MAX_PENDING_UNVERIFIED", 1)
     forger, genuine, expected = [await site.machine(node) for node in ("n1", "n2", "")]
     await refused(forger.enroll(), "has no list")
     await site.trust(genuine)

@@ -11,7 +11,7 @@ import pytest
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment import replicas as admitting
 from controller.features.enrollment.listener import EnrollmentListener
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.layout import FILES, TRUST_BUNDLE
 from souverix.formats.backup.reader import BackupReader
@@ -61,7 +61,7 @@ async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) 
         revoke = enrollment_pb2.RevokeJoinTokenRequest(name=token.token.name)
         await replicas.stubs["r1"].RevokeJoinToken(revoke)
         for replies in (repeated, join(replicas, request)):
-            with pytest.raises(EnrollmentRefused, match="taken back"):
+            with pytest.raises(EnrollmentRejected, match="taken back"):
                 await drained(replies)
 
 
@@ -71,7 +71,7 @@ async def test_a_used_token_gives_no_keys_once_its_manufacturer_has_lost_the_rol
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
     assert await drained(join(replicas, request))
     monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
-    with pytest.raises(EnrollmentRefused, match="is no fleet-admin any more"):
+    with pytest.raises(EnrollmentRejected, match="is no fleet-admin any more"):
         await drained(join(replicas, request))
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from controller.fleet.desired.effective import Contribution
 from controller.fleet.desired.sources import contributions_by_key
-from controller.fleet.documents import changes, is_within, leaves, merge, value_at
+from controller.fleet.documents import changed_paths, is_within, leaf_paths, merge, value_at
 from souverix.v1 import node_pb2
 
 Document = dict[str, Any]
@@ -76,9 +76,9 @@ def test_a_patch_does_what_a_model_does_and_nothing_the_second_time(
 @given(WITHOUT_NULLS, PATCHES)
 def test_changes_name_exactly_the_differing_values(document: Document, patch: Document) -> None:
     old, new = struct(document), struct(merged(document, patch))
-    changed = [*changes(old, new), *changes(new, old)]
+    changed = [*changed_paths(old, new), *changed_paths(new, old)]
     assert all(value_at(old, keys) != value_at(new, keys) for keys in changed)
-    for keys in (*leaves(old), *leaves(new)):
+    for keys in (*leaf_paths(old), *leaf_paths(new)):
         is_named = any(is_within(keys, each) or is_within(each, keys) for each in changed)
         assert is_named == (value_at(old, keys) != value_at(new, keys))
 
@@ -94,6 +94,6 @@ def test_each_value_is_that_of_the_step_that_decides_it(
     for document, merges in declared:
         result = model(result, document) if merges else document
     by_key = contributions_by_key(steps)
-    assert set(by_key) == set(leaves(struct(result)))
+    assert set(by_key) == set(leaf_paths(struct(result)))
     for keys, step in by_key.items():
         assert value_at(step.value, keys) == value_at(struct(result), keys)

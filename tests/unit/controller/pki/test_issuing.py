@@ -9,7 +9,7 @@ import pytest
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import CaSection
-from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
@@ -98,13 +98,13 @@ def test_the_own_certificate_keeps_its_names(region: Region) -> None:
 
 def test_an_authority_that_has_ended_issues_nothing_and_says_so(region: Region) -> None:
     region.now += timedelta(days=4 * 365)
-    with pytest.raises(AuthorityNotHeld, match="was valid until"):
+    with pytest.raises(CaUnavailable, match="was valid until"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
 
 
 def test_another_domains_authority_is_refused(region: Region) -> None:
     region.keep(region.tree.authorities["region-b"])
-    with pytest.raises(AuthorityNotHeld, match="this controller is of domain region-a"):
+    with pytest.raises(CaUnavailable, match="this controller is of domain region-a"):
         region.issuer.authority()
 
 
@@ -116,7 +116,7 @@ def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of
     region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
     assert region.issuer.has_replaced(old)
     assert region.issuer.has_replaced(region.held.current.leaf)
-    with pytest.raises(AuthorityNotHeld, match="the log does not accept"):
+    with pytest.raises(CaUnavailable, match="the log does not accept"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
     key = new_tls_key()
     own = region.issuer.issue_own(key.public_key())
@@ -132,7 +132,7 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
     region.issuer.check_published()
     new = authority_below(region.tree.authorities["global"], REGION, region.now)
     region.keep(new)
-    with pytest.raises(AuthorityNotHeld, match="goes on by its present certificate"):
+    with pytest.raises(CaUnavailable, match="goes on by its present certificate"):
         region.issuer.check_published()
     region.state_authorities(new, old)
     region.issuer.check_published()
@@ -143,5 +143,5 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
 
 def test_files_that_are_gone_are_told_with_their_place(region: Region) -> None:
     (region.directory / AUTHORITY_KEY_FILE).unlink()
-    with pytest.raises(AuthorityNotHeld, match=AUTHORITY_KEY_FILE):
+    with pytest.raises(CaUnavailable, match=AUTHORITY_KEY_FILE):
         region.issuer.authority()

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from controller.fleet.desired.effective import policies_along
+from controller.fleet.desired.effective import policies_on_path
 from controller.readmodel.changes import Changes
 from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns
@@ -72,7 +72,7 @@ def test_a_domain_as_one_release_is_what_most_report_beside_what_all_should_run(
     while live.work(1000):
         pass
     found = ScopeSums(live.columns, DOMAINS, CutOff(fleet.state, now_ms, {}))
-    along = policies_along(fleet.state, "region-a")
+    along = policies_on_path(fleet.state, "region-a")
 
     state = cluster_state(found, along)
 

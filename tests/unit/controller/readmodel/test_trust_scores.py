@@ -202,7 +202,7 @@ def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:
 
 
 KEY = "e" * 64
-ENTRY = hardware.subject_of(KEY)
+ENTRY = hardware.entry_subject(KEY)
 
 
 def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:

@@ -77,12 +77,12 @@ async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) ->
     assert not hardware.admits_tpms(root.state, "global")
     assert "202 endorsement keys listed, 0 unchanged" in await run(root, command)
     assert "0 endorsement keys listed, 202 unchanged" in await run(root, command)
-    assert hardware.listed(root.state, "global", fingerprint(first)) == (
+    assert hardware.find_listing(root.state, "global", fingerprint(first)) == (
         "north",
         "sn-a",
         NodeSpec(labels={"rack": "7"}, tags=["till", "eu"]),
     )
-    assert hardware.listed(root.state, "global", fingerprint(second)) == (
+    assert hardware.find_listing(root.state, "global", fingerprint(second)) == (
         "south",
         "sn-b",
         NodeSpec(),
@@ -126,7 +126,7 @@ async def test_a_name_has_one_key(root: Controller) -> None:
     )
     calls = (root.api.import_endorsement_keys(each, as_caller("user:admin")) for each in requests)
     await asyncio.gather(*calls, return_exceptions=True)
-    assert sum(bool(hardware.listed(root.state, "global", key(n))) for n in range(2)) == 1
+    assert sum(bool(hardware.find_listing(root.state, "global", key(n))) for n in range(2)) == 1
     command = importing(root, "north", f"a,{key(2)}")
     assert "listed with another key" in await run(root, command, fails=True)
     await run(root, f"{command} --replace", "alice")
@@ -176,7 +176,7 @@ async def test_a_manufacturer_counts_in_its_domain_and_below(
         return [
             each
             for each in ("north", "south")
-            if hardware.manufacturer_of(root.state, each, *proof)
+            if hardware.find_manufacturer(root.state, each, *proof)
         ]
 
     await run(
@@ -204,12 +204,12 @@ async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) 
         assert "listed in zone" in await refusal(
             top, "ImportEndorsementKeys", domain="b", **listing
         )
-        assert hardware.listed(top.state, "global", key(1)) is None
+        assert hardware.find_listing(top.state, "global", key(1)) is None
 
         zone = await moved(tree)
 
-        await until(lambda: hardware.listed(zone.state, "zone-b", key(1)), "the entry")
-        assert [each.domain for each in hardware.listings(top.state, key(1))] == ["zone-b"]
+        await until(lambda: hardware.find_listing(zone.state, "zone-b", key(1)), "the entry")
+        assert [each.domain for each in hardware.iter_listings(top.state, key(1))] == ["zone-b"]
 
 
 async def test_the_join_command_is_that_of_the_zone(

@@ -6,7 +6,7 @@ import pytest
 
 from controller.features.enrollment import attempts
 from controller.features.enrollment.attempts import LIFE_MS, Nonces
-from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.errors import EnrollmentRejected
 
 T0_MS = 1_800_000_000_000
 CHANCE = bytes(8)
@@ -18,10 +18,10 @@ def test_a_nonce_counts_for_a_minute_and_once() -> None:
     given.check(nonce, T0_MS)
     given.check(nonce, T0_MS + LIFE_MS - 1)
     for now_ms in (T0_MS - 1, T0_MS + LIFE_MS):
-        with pytest.raises(EnrollmentRefused):
+        with pytest.raises(EnrollmentRejected):
             given.check(nonce, now_ms)
     given.use(nonce, T0_MS)
-    with pytest.raises(EnrollmentRefused):
+    with pytest.raises(EnrollmentRejected):
         given.check(nonce, T0_MS)
 
 
@@ -37,7 +37,7 @@ def test_what_was_not_given_here_does_not_count() -> None:
         later,
         Nonces(b"x" * 32).issue(CHANCE, T0_MS),
     ):
-        with pytest.raises(EnrollmentRefused):
+        with pytest.raises(EnrollmentRejected):
             given.check(wrong, T0_MS)
 
 
@@ -51,7 +51,7 @@ def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPa
         for nonce in used:
             try:
                 given.check(nonce, T0_MS)
-            except EnrollmentRefused:
+            except EnrollmentRejected:
                 found.append(nonce)
         return found
 

@@ -17,7 +17,7 @@ from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attestation.bindings import read_binding_record
 from controller.fleet.enrollment import hardware
-from controller.fleet.enrollment.enrollments import subject_of_tpm
+from controller.fleet.enrollment.enrollments import tpm_enrollment_subject
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
@@ -102,7 +102,7 @@ class Site:
         key = machine.swtpm.fingerprints[number]
         entry = endorsement_pb2.EndorsementKeySpec(fingerprint=key, node=node, labels=labels)
         await self._write(
-            domain, hardware.subject_of(key), ENDORSEMENT_KEY, entry, exists=bool(node)
+            domain, hardware.entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node)
         )
 
     async def trust(self, machine: Machine, domain: str = DOMAIN) -> None:
@@ -162,7 +162,7 @@ class Machine:
         self.site, self.swtpm, self.node = site, swtpm, node
         self.agent_key, self.run = Ed25519Signer.generate(), uuid.uuid4().hex
         self.in_files: Credentials | None = None
-        self.subject = subject_of_tpm(swtpm.fingerprints[0])
+        self.subject = tpm_enrollment_subject(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
         self.stream = 0
 

@@ -17,7 +17,7 @@ from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
-from controller.fleet.desired.effective import effective_state, policies_of_node
+from controller.fleet.desired.effective import effective_state, select_node_policies
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.rpc.resources import ResourceMethods
@@ -458,9 +458,9 @@ async def test_a_write_reads_one_of_the_nodes_that_are_alike(
 
     def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
         read.add(subject)
-        return policies_of_node(facts, domain, subject, along)
+        return select_node_policies(facts, domain, subject, along)
 
-    monkeypatch.setattr(policy_checks, "policies_of_node", noting)
+    monkeypatch.setattr(policy_checks, "select_node_policies", noting)
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
     with pytest.raises(AccessDenied, match=LEAVING):

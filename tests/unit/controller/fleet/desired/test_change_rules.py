@@ -9,11 +9,11 @@ import pytest
 
 from controller.fleet.desired.change_rules import (
     DEFAULT_UPDATE_S,
-    Level,
-    Verdict,
-    allowed_span,
+    ChangeVerdict,
+    ConstraintLevel,
     check_change_allowed,
-    usual_update_s,
+    estimate_update_s,
+    find_allowed_period,
 )
 from controller.fleet.desired.effective import effective_state
 from controller.fleet.facts import timestamp
@@ -30,14 +30,14 @@ def ms(text: str) -> int:
     return int(datetime.fromisoformat(f"2026-03-{text}+00:00").timestamp()) * 1000
 
 
-def window(text: str, *freezes: tuple[str, str]) -> Level:
+def window(text: str, *freezes: tuple[str, str]) -> ConstraintLevel:
     held = [
         domain_pb2.ChangeFreeze(
             start_time=timestamp(ms(begin)), end_time=timestamp(ms(end)), reason="r"
         )
         for begin, end in freezes
     ]
-    return Level("domains/d", node_pb2.Constraints(maintenance_window=text), held)
+    return ConstraintLevel("domains/d", node_pb2.Constraints(maintenance_window=text), held)
 
 
 @pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def window(text: str, *freezes: tuple[str, str]) -> Level:
     ],
 )
 def test_all_levels_must_allow_the_whole_change(
-    levels: list[Level], needed_min: int, expected: tuple[str, str | None] | None
+    levels: list[ConstraintLevel], needed_min: int, expected: tuple[str, str | None] | None
 ) -> None:
-    span = allowed_span(levels, ms("01T00:00"), needed_min * MINUTE_MS)
+    span = find_allowed_period(levels, ms("01T00:00"), needed_min * MINUTE_MS)
     if expected is None:
         assert span is None
     else:
@@ -75,14 +75,14 @@ def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
     controller.submit(decide)
 
 
-def judged(controller: MemoryController, now: str) -> Verdict:
+def judged(controller: MemoryController, now: str) -> ChangeVerdict:
     effective = effective_state(controller.state, ROOT, "nodes/n1")
     return check_change_allowed(controller.state, ROOT, "nodes/n1", effective, ms(now))
 
 
 def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
     root = root_controller()
-    assert judged(root, "01T00:00") == Verdict((), None)
+    assert judged(root, "01T00:00") == ChangeVerdict((), None)
     of_domain = node_pb2.Constraints(maintenance_window="Sun 02:00-04:00", requires_online=True)
     write(root, f"domains/{ROOT}", domain_spec=domain_pb2.DomainSpec(constraints=of_domain))
     own = node_pb2.Constraints(maintenance_window="03:00-05:00", min_battery_pct=50)
@@ -91,19 +91,19 @@ def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
         f"domains/{ROOT} allows changes only at Sun 02:00-04:00",
         "nodes/n1 allows changes only at 03:00-05:00",
     )
-    assert judged(root, "01T00:00") == Verdict(closed, ms("01T03:00"))
-    assert judged(root, "01T03:00") == Verdict((), ms("01T03:50"))
+    assert judged(root, "01T00:00") == ChangeVerdict(closed, ms("01T03:00"))
+    assert judged(root, "01T03:00") == ChangeVerdict((), ms("01T03:50"))
     late = ("an update takes 10 minutes, and could not end in time",)
-    assert judged(root, "01T03:55") == Verdict(late, ms("08T03:00"))
+    assert judged(root, "01T03:55") == ChangeVerdict(late, ms("08T03:00"))
     low = node_pb2.ActualState(runtime=node_pb2.RuntimeState(battery_pct=20))
     write(root, "nodes/n1", actual_state=low, link_state=connectivity_pb2.LinkState())
     unmet = ("its battery has 20 %, and a change needs 50 %", "it is not LIVE")
-    assert judged(root, "01T03:00") == Verdict(unmet, None)
+    assert judged(root, "01T03:00") == ChangeVerdict(unmet, None)
 
 
 def test_the_usual_duration_is_that_of_successful_updates() -> None:
     report = node_pb2.ActualState()
-    assert usual_update_s(report) == DEFAULT_UPDATE_S
+    assert estimate_update_s(report) == DEFAULT_UPDATE_S
     component = report.components.add(name="gateway")
     succeeded, failed = node_pb2.UPDATE_STATE_SUCCEEDED, node_pb2.UPDATE_STATE_ROLLED_BACK
     for minutes, state in ((3, succeeded), (5, succeeded), (6000, succeeded), (90, failed)):
@@ -113,7 +113,7 @@ def test_the_usual_duration_is_that_of_successful_updates() -> None:
             start_time=timestamp(begin_ms),
             update_time=timestamp(begin_ms + minutes * MINUTE_MS),
         )
-    assert usual_update_s(report) == 5 * 60
+    assert estimate_update_s(report) == 5 * 60
     for update in component.updates:
         update.soak_start_time.seconds = update.start_time.seconds + 20
-    assert usual_update_s(report) == 20, "a soak needs no maintenance window"
+    assert estimate_update_s(report) == 20, "a soak needs no maintenance window"

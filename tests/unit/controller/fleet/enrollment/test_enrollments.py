@@ -10,14 +10,14 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
     ENROLLMENT_TTL_MS,
     MAX_PENDING,
-    Newcomer,
-    OpenCounts,
-    Outcome,
+    EnrollmentDecision,
+    EnrollmentIndex,
+    TokenApplicant,
     admit,
-    decided,
+    apply_decision,
 )
-from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
-from controller.fleet.enrollment.stages import TRANSITIONS, Stage, Step
+from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
+from controller.fleet.enrollment.stages import TRANSITIONS, EnrollmentStage, EnrollmentStep
 from controller.fleet.facts import timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_TOKEN, PLACEMENT
@@ -38,7 +38,7 @@ class Zone:
         self.controller: MemoryController = root_controller()
         self.state = self.controller.state
         self.now_ms = T0_MS
-        self.waiting = OpenCounts(self.state)
+        self.waiting = EnrollmentIndex(self.state)
         self.issued: list[Any] = []
 
     def write(self, subject: str, aspect: Aspect, body: Any) -> None:
@@ -49,7 +49,7 @@ class Zone:
             self.waiting.note(self.controller.last_applied)
 
     def token(self, name: str = "t1", **spec: Any) -> tokens.PresentedToken:
-        record = tokens.Record(secret_hash=tokens.hash_of(SECRET), create_principal="user:test")
+        record = tokens.Record(secret_hash=tokens.hash_secret(SECRET), create_principal="user:test")
         record.spec.CopyFrom(
             enrollment_pb2.JoinTokenSpec(
                 kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
@@ -57,7 +57,7 @@ class Zone:
                 **spec,
             )
         )
-        presented = tokens.read(tokens.format_token(ROOT, name, SECRET))
+        presented = tokens.parse_token(tokens.format_token(ROOT, name, SECRET))
         self.write(presented.subject, JOIN_TOKEN, record)
         return presented
 
@@ -67,9 +67,9 @@ class Zone:
         node: str = "n1",
         key: bytes = b"k" * 32,
         pending: int = 0,
-    ) -> Outcome:
+    ) -> EnrollmentDecision:
         """A machine comes, and what follows is written."""
-        newcomer = Newcomer(node, token, key, "ipv4:192.0.2.7:4711")
+        newcomer = TokenApplicant(node, token, key, "ipv4:192.0.2.7:4711")
 
         def certificate(kind: Any) -> bytes:
             self.issued.append((kind, node))
@@ -82,14 +82,14 @@ class Zone:
         return outcome
 
     def refusal(self, *comes: Any, **more: Any) -> str:
-        with pytest.raises((EnrollmentRefused, QueueFull)) as refused:
+        with pytest.raises((EnrollmentRejected, QueueFull)) as refused:
             self.comes(*comes, **more)
         return refused.value.reason
 
-    def decide(self, step: Step, node: str = "n1") -> None:
+    def decide(self, step: EnrollmentStep, node: str = "n1") -> None:
         subject = f"enrollments/{node}"
         held = ENROLLMENT.require(self.state, ROOT, subject)
-        record = decided(held, step, self.now_ms, "user:alice", "because", subject)
+        record = apply_decision(held, step, self.now_ms, "user:alice", "because", subject)
         self.write(subject, ENROLLMENT, record)
 
 
@@ -101,7 +101,7 @@ def zone() -> Zone:
 def test_a_token_lets_one_key_in_and_gives_it_the_same_certificate_again(zone: Zone) -> None:
     token = zone.token()
     first = zone.comes(token)
-    assert (first.stage, first.record.certificate) == (Stage.ISSUED, b"certificate 1")
+    assert (first.stage, first.record.certificate) == (EnrollmentStage.ISSUED, b"certificate 1")
     again = zone.comes(token)
     assert (again.record, again.token) == (first.record, None)
     assert zone.issued == [("node", "n1")]
@@ -116,7 +116,7 @@ def test_each_wrong_token_is_told_apart_as_far_as_it_helps_nobody(zone: Zone) ->
     assert zone.refusal(token._replace(id="t2")) == "JOIN_TOKEN_UNKNOWN"
     assert zone.refusal(token._replace(domain="region-a")) == "JOIN_TOKEN_WRONG_DOMAIN"
     zone.now_ms += HOUR_MS - 1
-    assert zone.comes(token).stage is Stage.ISSUED
+    assert zone.comes(token).stage is EnrollmentStage.ISSUED
     late = zone.token("t2")
     zone.now_ms += HOUR_MS
     assert zone.refusal(late, node="n3") == "JOIN_TOKEN_EXPIRED"
@@ -127,8 +127,8 @@ def test_each_wrong_token_is_told_apart_as_far_as_it_helps_nobody(zone: Zone) ->
     ["", "a.b", "a.b.c", f"a.b.{'0' * 63}", f"A.b.{'0' * 64}", f"a.b.{'0' * 64}.d", "x" * 9999],
 )
 def test_what_is_no_token_is_none(text: str) -> None:
-    with pytest.raises(EnrollmentRefused):
-        tokens.read(text)
+    with pytest.raises(EnrollmentRejected):
+        tokens.parse_token(text)
 
 
 @pytest.mark.parametrize("aspect", [ACTUAL_STATE, EXISTENCE, ENROLLMENT])
@@ -140,7 +140,7 @@ def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: Aspect) -
     else:
         zone.comes(zone.token("t0"))
     assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
-    assert zone.comes(zone.token("t2", node="n1")).stage is Stage.ISSUED
+    assert zone.comes(zone.token("t2", node="n1")).stage is EnrollmentStage.ISSUED
 
 
 def test_a_token_for_any_node_does_not_name_one_of_a_domain_below(zone: Zone) -> None:
@@ -153,32 +153,35 @@ def test_a_token_for_any_node_does_not_name_one_of_a_domain_below(zone: Zone) ->
         )
     zone.controller.receive_from(region)
     assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
-    assert zone.comes(zone.token("t2"), node="n2").stage is Stage.ISSUED
+    assert zone.comes(zone.token("t2"), node="n2").stage is EnrollmentStage.ISSUED
 
 
 def test_who_waits_is_let_in_once_approved(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
-    assert zone.comes(token).stage is Stage.PENDING
-    assert zone.comes(token).stage is Stage.PENDING
+    assert zone.comes(token).stage is EnrollmentStage.PENDING
+    assert zone.comes(token).stage is EnrollmentStage.PENDING
     assert zone.waiting.pending(ROOT, zone.now_ms) == 1
     assert not zone.issued
-    zone.decide(Step.APPROVE)
+    zone.decide(EnrollmentStep.APPROVE)
     assert zone.waiting.pending(ROOT, zone.now_ms) == 0
     assert zone.refusal(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
     outcome = zone.comes(token)
-    assert (outcome.stage, outcome.record.decide_principal) == (Stage.ISSUED, "user:alice")
+    assert (outcome.stage, outcome.record.decide_principal) == (
+        EnrollmentStage.ISSUED,
+        "user:alice",
+    )
     with pytest.raises(WrongState):
-        zone.decide(Step.REJECT)
+        zone.decide(EnrollmentStep.REJECT)
 
 
 def test_a_rejection_is_final_also_after_an_approval(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     zone.comes(token)
-    zone.decide(Step.APPROVE)
-    zone.decide(Step.REJECT)
+    zone.decide(EnrollmentStep.APPROVE)
+    zone.decide(EnrollmentStep.REJECT)
     assert zone.refusal(token) == "ENROLLMENT_REJECTED"
     with pytest.raises(WrongState):
-        zone.decide(Step.APPROVE)
+        zone.decide(EnrollmentStep.APPROVE)
 
 
 @pytest.mark.parametrize("approved", [False, True])
@@ -186,34 +189,34 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
     token = zone.token(needs_approval=True)
     zone.comes(token)
     if approved:
-        zone.decide(Step.APPROVE)
+        zone.decide(EnrollmentStep.APPROVE)
     zone.now_ms += ENROLLMENT_TTL_MS
     assert zone.refusal(token) == "ENROLLMENT_EXPIRED"
     assert zone.waiting.pending(ROOT, zone.now_ms) == 0
     with pytest.raises(WrongState):
-        zone.decide(Step.APPROVE)
+        zone.decide(EnrollmentStep.APPROVE)
     # The name is free again.
-    assert zone.comes(zone.token("t2")).stage is Stage.ISSUED
+    assert zone.comes(zone.token("t2")).stage is EnrollmentStage.ISSUED
 
 
 def test_the_queue_has_an_end(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     assert zone.refusal(token, pending=MAX_PENDING) == "TOO_MANY_ENROLLMENTS"
-    assert zone.comes(token, pending=MAX_PENDING - 1).stage is Stage.PENDING
+    assert zone.comes(token, pending=MAX_PENDING - 1).stage is EnrollmentStage.PENDING
 
 
 def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
     zone.token("t1")
     zone.comes(zone.token("t2"))
     zone.token("t3")
-    for waiting in (zone.waiting, OpenCounts(zone.state)):
+    for waiting in (zone.waiting, EnrollmentIndex(zone.state)):
         assert waiting.open_tokens(ROOT, zone.now_ms) == 2
         assert waiting.open_tokens(ROOT, zone.now_ms + HOUR_MS) == 0
 
 
 def test_only_a_decision_or_time_leads_out_of_waiting() -> None:
-    ends = {Stage.REJECTED, Stage.EXPIRED}
+    ends = {EnrollmentStage.REJECTED, EnrollmentStage.EXPIRED}
     assert not {stage for stage, _ in TRANSITIONS} & ends
-    assert {to.to for (stage, _), to in TRANSITIONS.items() if stage is Stage.ISSUED} == {
-        Stage.ISSUED
+    assert {to.to for (stage, _), to in TRANSITIONS.items() if stage is EnrollmentStage.ISSUED} == {
+        EnrollmentStage.ISSUED
     }

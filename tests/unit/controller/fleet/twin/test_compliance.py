@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.drift_onset import onset_of
+from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
@@ -62,11 +62,11 @@ def test_changed_files_violate_the_policy_that_brings_them_and_go_back_to_it(
     report(tree, components=[{"name": "web", "version": "1", "files": {"changed_paths": ["a"]}}])
     assert compliance(tree) == ("VIOLATING", 0.5)
     assert pending_updates(compared(tree)) == (0, 1, 0)
-    assert onset_of(compared(tree)) == (tree.now_ms, False)
+    assert find_drift_onset(compared(tree)) == (tree.now_ms, False)
 
     desire(tree, components={"web": {"target_version": "1"}})
     assert compliance(tree) == ("NO_RULES", None)
-    assert onset_of(compared(tree)) == (None, True)
+    assert find_drift_onset(compared(tree)) == (None, True)
 
 
 def test_a_hash_does_not_tell_whether_the_key_of_a_policy_differs(tree: MemoryController) -> None:
