@@ -40,7 +40,7 @@ from controller.features import (
     tunnels,
 )
 from controller.features.moves.switch import Moved, complete_switch
-from controller.pki.credentials import load_signer, read_credentials, read_oidc
+from controller.pki.credentials import load_oidc_authenticator, load_signer, read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.replica.configured_log import open_log
 from controller.replica.data_format import check_data_format
@@ -112,7 +112,7 @@ async def assemble(
         LogError: If the event log cannot be opened.
     """
     keys = signer or load_signer(config)
-    credentials, oidc = read_credentials(config), read_oidc(config)
+    credentials, oidc = read_credentials(config), load_oidc_authenticator(config)
     telemetry = start_telemetry(config)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(asyncio.to_thread, telemetry.stop)

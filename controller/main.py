@@ -1,4 +1,4 @@
-"""The command `souverix-controller`: its arguments and exit codes. `controller/app.py` does the work."""
+"""Arguments and exit codes of the `souverix-controller` command. The server itself is in `controller/app.py`."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (
         "NONE"  # Read once, when grpc is imported. gRPC's own log lines are not JSON.
     )
-# uvloop forks to start a program. gRPC's handlers for forks would let the copy write to open connections, or crash it.
+# uvloop forks to start subprocesses. With gRPC's fork handlers, the child could write to open connections or crash.
 if "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-# numpy starts a thread for each processor, for linear algebra, which a controller never uses.
+# numpy would otherwise start one linear algebra thread per CPU, which the controller never uses.
 if "OPENBLAS_NUM_THREADS" not in os.environ:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
@@ -46,33 +46,33 @@ from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.trust.channels import ClientTls
 from souverix.trust.transient_errors import is_transient
 
-#: Longest time in seconds that another thread holds the interpreter lock while the event loop waits for it. With
-#: Python's default (5 ms), a request that arrives while the store writes would wait that long several times.
+#: How long another thread may hold the GIL while the event loop waits for it. With Python's default of 5 ms, a request
+#: that arrives during a store write would incur that delay several times.
 SWITCH_INTERVAL_S = 0.0002
 
-#: Exit code for a wrong configuration, as in `sysexits.h`.
+#: Exit code for an invalid configuration (`EX_CONFIG` in `sysexits.h`).
 EXIT_CONFIG = 78
 
-#: Exit code for something that should be repeated later, as in `sysexits.h`.
-EXIT_NOT_NOW = 75
+#: Exit code for a temporary failure (`EX_TEMPFAIL` in `sysexits.h`).
+EXIT_TEMPFAIL = 75
 
-#: Pause between two questions of `health --wait`.
-HEALTH_PAUSE_S = 0.5
+#: Polling interval for `health --wait`.
+HEALTH_POLL_INTERVAL_S = 0.5
 
 
 @click.group(cls=DeferringGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="souverix-control-plane")
 def main() -> None:
-    """Serve one domain of a Souverix federation.
+    """Run the controller for one domain of a Souverix federation.
 
     \b
-    A temporary controller and node, without root or configuration:
+    Try a temporary controller and node, without root or configuration:
       souverix-controller dev
-    A new federation, on the host of its root:
+    Create a federation, on the root controller's host:
       souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice
-    A controller below it, on its own host:
+    Add a child controller, on its own host:
       souverix-controller join --host zone-1.fleet.example --token-file zone-1.token
-    Both start a service, which runs:
+    Both `init` and `join` start a service that runs:
       souverix-controller run --config /etc/souverix/global.toml
     """
 
@@ -83,35 +83,37 @@ def main() -> None:
     "path",
     type=click.Path(path_type=Path),
     required=True,
-    help="TOML file; see deploy/.",
+    help="TOML configuration file. See deploy/ for examples.",
 )
 @click.option(
-    "--etcd-binary", default=None, help="etcd to start where no endpoints are configured."
+    "--etcd-binary", default=None, help="etcd executable to run if log.endpoints is not set."
 )
 @click.option(
     "--abandon-log",
     metavar="ID",
-    help="Start although this log is lost, with all that it held. The refusal to start names the id.",
+    help="Start without the lost event log that has this ID, accepting the loss of its data. The "
+    "startup error shows the ID.",
 )
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
     default="info",
     show_default=True,
-    help="Least severe messages to log.",
+    help="Minimum severity of log messages.",
 )
 def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level: str) -> None:
-    """Run one replica of a controller until SIGTERM or SIGINT.
+    """Run a controller replica until SIGTERM or SIGINT.
 
-    Exit code 75: something is not there yet, so start it again. Exit code 78: the configuration is wrong.
+    Exits with code 75 after a temporary failure, which a restart may fix, and with code 78 if the configuration is
+    invalid.
     """
     with gc_tuning.loading():
-        from controller import app  # Not at the top: `health` starts often, and needs a part of it.
+        from controller import app  # Imported lazily to keep frequent `health` probes fast.
 
     logs.set_up(log_level)
     gc_tuning.begin()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    os.umask(0o077)  # Everything that a controller writes is private, wherever its settings put it.
+    os.umask(0o077)  # Make all of the controller's files private, wherever they are stored.
     try:
         config = load_config(path)
         log = dataclasses.replace(
@@ -122,16 +124,16 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
         uvloop.run(app.serve(dataclasses.replace(config, log=log), path))
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if is_transient(error) else EXIT_CONFIG)
+        sys.exit(EXIT_TEMPFAIL if is_transient(error) else EXIT_CONFIG)
     except LogError as error:
-        click.echo(f"souverix-controller: the event log: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if isinstance(error, LogUnavailable) else 1)
+        click.echo(f"souverix-controller: event log error: {error}", err=True)
+        sys.exit(EXIT_TEMPFAIL if isinstance(error, LogUnavailable) else 1)
     except StoreError as error:
-        click.echo(f"souverix-controller: the store: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if isinstance(error, StoreInUse) else 1)
+        click.echo(f"souverix-controller: state store error: {error}", err=True)
+        sys.exit(EXIT_TEMPFAIL if isinstance(error, StoreInUse) else 1)
     except OSError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if is_transient(error) else 1)
+        sys.exit(EXIT_TEMPFAIL if is_transient(error) else 1)
 
 
 @main.command()
@@ -139,7 +141,7 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
 @click.option(
     "--liveness",
     is_flag=True,
-    help="Say only whether the process answers. For supervisors that restart it if not.",
+    help="Check only that the process responds. Use this for liveness probes.",
 )
 @click.option(
     "--wait",
@@ -147,20 +149,20 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
     type=click.FloatRange(min=0),
     default=0.0,
     metavar="SECONDS",
-    help="Wait until it serves, at most so long.",
+    help="How long to wait for the replica to become healthy.",
 )
 def health(path: Path, liveness: bool, wait_s: float) -> None:
-    """Say whether the replica with this configuration file serves.
+    """Check whether a replica is ready to serve requests.
 
-    Exit code 75: it runs, but cannot read its log now. Exit code 1: it does not answer.
+    Exits with code 75 if the replica is running but cannot read its event log, and with code 1 if it does not respond.
     """
-    until_s = time.monotonic() + wait_s
+    deadline_s = time.monotonic() + wait_s
     try:
         config = load_config(path)
-        code, message = _health_of(config, liveness)
-        while code != 0 and time.monotonic() < until_s:
-            time.sleep(HEALTH_PAUSE_S)
-            code, message = _health_of(config, liveness)
+        code, message = _probe_health(config, liveness)
+        while code != 0 and time.monotonic() < deadline_s:
+            time.sleep(HEALTH_POLL_INTERVAL_S)
+            code, message = _probe_health(config, liveness)
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(EXIT_CONFIG)
@@ -168,12 +170,12 @@ def health(path: Path, liveness: bool, wait_s: float) -> None:
     sys.exit(code)
 
 
-def _health_of(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
-    """Asks a replica once. Returns the exit code and the answer in words. Raises `ConfigError`.
+def _probe_health(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
+    """Probes a replica once, and returns the exit code and a message. Raises `ConfigError`.
 
-    The certificate is read each time: a replica that starts with an expired one renews it.
+    The certificate is reloaded for every probe, because a starting replica may renew an expired certificate.
     """
-    # Its listener for health checks answers also while the log is replayed.
+    # Prefer the HTTP health listener, which also responds during log replay.
     credentials = None if config.listen.health_address else read_credentials(config)
     address = config.listen.health_address or config.listen.address
     tls = (
@@ -187,18 +189,18 @@ def _health_of(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
         else:
             is_healthy = is_serving(address, tls, LIVENESS if liveness else "")
     except OSError as error:
-        return 1, f"no answer at {address}: {error.strerror or error}"
+        return 1, f"no response from {address}: {error.strerror or error}"
     except grpc.RpcError as error:
-        return 1, f"no answer at {address}: {error.details()}"
+        return 1, f"no response from {address}: {error.details()}"
     if is_healthy:
-        return 0, "it runs" if liveness else "it serves"
-    return EXIT_NOT_NOW, "it runs, but cannot read its log now"
+        return 0, "replica is running" if liveness else "replica is ready"
+    return EXIT_TEMPFAIL, "replica is running but cannot read its event log"
 
 
 @main.command()
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="PEM file to write.")
 def keygen(out: Path) -> None:
-    """Make an Ed25519 signing key, and print its public key for `souverixctl federation register-child`."""
+    """Generate an Ed25519 signing key and print its public key for `souverixctl federation register-child`."""
     signer = Ed25519Signer.generate()
     try:
         signer.save(out)
@@ -212,27 +214,27 @@ def keygen(out: Path) -> None:
     "--root-key",
     metavar="PATH",
     required=True,
-    help="PEM file of the root key, or its pkcs11: URI.",
+    help="PEM file or PKCS#11 URI of the federation's root key.",
 )
 @click.option(
     "--key",
     type=click.Path(path_type=Path),
     required=True,
-    help="PEM file of the root controller's key.",
+    help="PEM file containing the root controller's signing key.",
 )
-@click.option("--controller", required=True, help="Id of the root controller.")
-@click.option("--domain", default="global", show_default=True, help="Id of the root domain.")
+@click.option("--controller", required=True, help="ID of the root controller.")
+@click.option("--domain", default="global", show_default=True, help="ID of the root domain.")
 @click.option("--out", type=click.Path(path_type=Path), required=True, help="File to write.")
 def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -> None:
-    """Sign the beginning of a federation, and print the root public key for every configuration."""
+    """Sign a new federation's genesis record and print the value for trust.root_public_key."""
     try:
-        if is_uri(stored := stored_key(root_key)):
-            root = Ed25519Signer(as_signing_key(open_key(stored, ask_pin)))
+        if is_uri(key_data := stored_key(root_key)):
+            root = Ed25519Signer(as_signing_key(open_key(key_data, ask_pin)))
         else:
             root = Ed25519Signer.load(Path(root_key))
-        signed = make_genesis(root, Ed25519Signer.load(key), controller, domain)
+        signed_genesis = make_genesis(root, Ed25519Signer.load(key), controller, domain)
         with out.open("xb") as file:
-            file.write(signed.SerializeToString())
+            file.write(signed_genesis.SerializeToString())
     except (OSError, TrustError) as error:
         raise click.ClickException(f"{error}; nothing was changed") from error
     click.echo(root.public_key.hex())
@@ -247,32 +249,33 @@ for deferred in (
     DeferredCommand(
         "init",
         "controller.install.init:init_command",
-        short_help="Make a new federation, with its root's controller on this host.",
+        short_help="Create a federation with its root controller on this host.",
     ),
     DeferredCommand(
         "join",
         "controller.install.join:join_command",
-        short_help="Make this host a controller below another one, with a token.",
+        short_help="Join a federation as a child controller or a replica.",
     ),
     DeferredCommand(
         "issue-user",
         "controller.install.users:issue_user_command",
-        short_help="Issue a certificate for a person, without a token.",
+        short_help="Issue a user certificate without a join token.",
     ),
     DeferredCommand(
         "check",
         "controller.diagnosis.commands:check_command",
-        "Load the settings and their files as a start would, and say what is wrong.",
+        "Validate the configuration and the files that it refers to.",
     ),
     DeferredCommand(
         "doctor",
         "controller.diagnosis.commands:doctor_command",
-        "Test this replica and the path to its parent, and name the first thing that is wrong, with its cure.",
+        "Diagnose this replica and its connection to the parent controller.",
     ),
     DeferredCommand(
         "support-bundle",
         "controller.diagnosis.commands:bundle_command",
-        "Write settings, status, the result of `doctor`, logs and versions to one file, without secrets.",
+        "Collect configuration, status, diagnostics, logs and versions into an archive, with secrets "
+        "redacted.",
     ),
     DeferredCommand(
         "move-log",
@@ -283,7 +286,7 @@ for deferred in (
     DeferredCommand(
         "restore",
         "controller.install.restore:restore_command",
-        "Restore a backup that `souverixctl backup create` or the schedule made.",
+        "Restore a controller from a manual or scheduled backup.",
     ),
     DeferredCommand(
         "restore-drill",

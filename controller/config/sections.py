@@ -1,6 +1,6 @@
-"""The settings of a replica: `souverix.settings.declaration` explains how they are declared.
+"""The sections of a replica's configuration file. See `souverix.settings.declaration` for how to declare a setting.
 
-`controller.config.file` reads the file, and checks what depends on several settings.
+`controller.config.file` loads the file and validates constraints that span several settings.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ from souverix.trust.tokens import TokenRules
 
 _is_hex_key = re.compile("[0-9a-fA-F]{64}").fullmatch
 PublicKey = Annotated[
-    str, Rule("64 hexadecimal digits: an Ed25519 key", _is_hex_key, is_public=True)
+    str, Rule("an Ed25519 public key as 64 hexadecimal digits", _is_hex_key, is_public=True)
 ]
 _PRINCIPAL = Rule("a principal such as user:alice or oidc:alice@corp", is_member, is_public=True)
-Filled = Annotated[str, Rule("text that is not empty", bool)]
+NonEmptyString = Annotated[str, Rule("a non-empty string", bool)]
 
 
 class ConfigError(Exception):
-    """A setting, or a file that it names, cannot be used. The message names the setting.
+    """A setting, or a file that it refers to, is unusable. The message identifies the setting.
 
-    Raise it `from` its cause: that decides whether a supervisor tries again (`souverix.trust.transient_errors`).
+    Always chain the cause with `from`, because the cause determines whether the supervisor restarts the process
+    (`souverix.trust.transient_errors`).
     """
 
 
@@ -54,13 +55,13 @@ class ConfigError(Exception):
 class ControllerSection:
     """The identity of this controller and replica."""
 
-    #: Id of the controller; the same for all its replicas.
+    #: Controller ID. Must be the same on all replicas.
     id: Id
-    #: Id of the domain that it serves.
+    #: ID of the domain that the controller serves.
     domain: Id
-    #: Directory for the data of this replica. Replicas never share it.
+    #: This replica's data directory. Must not be shared with other replicas.
     data_dir: Path
-    #: Id of this replica.
+    #: Replica ID.
     replica: Id = "r1"
 
 
@@ -68,37 +69,37 @@ class ControllerSection:
 class ListenSection:
     """The addresses on which the controller listens."""
 
-    #: Listener for agents, clients and other controllers.
+    #: Listen address for agents, API clients and other controllers.
     address: Address = "127.0.0.1:7400"
-    #: Listener for users with tokens: TLS, without client certificates. Empty: no such listener.
+    #: Listen address for users who authenticate with tokens. Uses TLS without client certificates. Disabled if empty.
     user_address: Address = ""
-    #: Listener for channelz. Empty: no such listener.
+    #: Listen address for gRPC channelz. Disabled if empty.
     admin_address: LoopbackAddress = ""
-    #: Plain HTTP listener for the health checks `/livez`, `/readyz` and `/leader`. Empty: no such listener.
+    #: Plain HTTP listen address for the `/livez`, `/readyz` and `/leader` health checks. Disabled if empty.
     health_address: Address = ""
-    #: Listener for machines without a certificate, or with an expired one. Empty: no such listener.
+    #: Listen address for enrolling machines that have no certificate or an expired certificate. Disabled if empty.
     enrollment_address: Address = ""
-    #: DNS name or IP address by which others reach this replica. Empty: the host of each listener's address.
+    #: DNS name or IP address that this replica advertises. Defaults to the host part of each listen address.
     host: Host = ""
 
     def advertised(self, address: str) -> str:
-        """Returns the address at which others reach a listener. Empty: there is none, or it is unknown."""
+        """Returns a listener's advertised address, or "" if the listener is disabled or its host is unknown."""
         return advertised(address, self.host)
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdAccessSection:
-    """How to reach an external etcd."""
+    """TLS and authentication settings for an external etcd cluster."""
 
-    #: PEM file with the trusted roots. It switches TLS on.
+    #: PEM CA bundle that verifies the etcd servers. Setting it enables TLS.
     ca: str = ""
-    #: PEM file with the client certificate.
+    #: PEM file containing the client certificate.
     cert: str = ""
-    #: PEM file with its key.
+    #: PEM file containing the client certificate's private key.
     key: str = ""
-    #: Name of the etcd user. Empty: etcd asks for none.
+    #: etcd user name. Leave empty if etcd does not require password authentication.
     user: str = ""
-    #: File with the user's password.
+    #: File containing the etcd user's password.
     password_file: str = ""
     #: Accept etcd versions that can lose acknowledged data when they are killed (3.5.0 to 3.5.2).
     allow_lossy_versions: bool = False
@@ -108,30 +109,31 @@ class EtcdAccessSection:
 class LogSection:
     """Where the event log is stored."""
 
-    #: The store.
+    #: The storage backend.
     kind: Annotated[str, one_of("etcd", "sqlite")] = "etcd"
-    #: Members of an external etcd. Empty, with kind "etcd": the controller starts and supervises its own etcd.
+    #: Endpoints of an external etcd cluster. If empty and `kind` is "etcd", the controller runs a managed etcd.
     endpoints: tuple[str, ...] = ()
-    #: Makes the controller's own etcd a member of one cluster of all replicas: where the other members reach it.
-    #: `souverix-controller move-log` and `join` set it, and it must not change. Empty: no such cluster.
+    #: Peer address of this replica's managed etcd member, which forms a cluster with those of the other replicas. Set
+    #: by `souverix-controller move-log` and `join`, and must not be changed. If empty, the managed etcd runs
+    #: standalone.
     member_address: Address = ""
-    #: What the keys in etcd begin with. All replicas of a controller use the same.
+    #: etcd key prefix. Must be the same on all replicas.
     prefix: str = "/souverix"
-    #: Program that the controller starts as its own etcd.
+    #: The executable to run as the managed etcd.
     etcd_binary: str = "etcd"
-    #: A leader that dies or hangs is replaced after this time.
+    #: TTL of the leader's lease. A standby takes over this long after the leader crashes or hangs.
     lease_ttl_s: Annotated[float, at_least(1)] = 5.0
-    #: How much of the log the store may hold, in MiB. Above it, the older half is kept in the archive only. The default
-    #: is an eighth of etcd's default quota: etcd's file also holds what is not compacted yet, and never shrinks on a
-    #: shared etcd.
+    #: Maximum size of the event log in the backend, in MiB. When the log exceeds it, the older half is retained only in
+    #: the archive. The default is one eighth of etcd's default quota, because etcd's database file also contains
+    #: uncompacted data and never shrinks on a shared cluster.
     budget_mib: Annotated[float, at_least(1)] = 256.0
-    #: Quota of an external etcd that does not report it (3.4 and 3.5), in GiB. It only decides when the controller
-    #: warns. The default is etcd's.
+    #: Storage quota to assume for an external etcd that does not report it (3.4 and 3.5), in GiB. Used only for
+    #: warnings. The default matches etcd's default.
     assumed_quota_gib: Annotated[float, at_least(0.01)] = 2.0
-    #: Directory of the archive. Replicas on one machine may share it. Empty: a directory in data_dir.
+    #: Event log archive directory. Replicas on the same host may share it. Defaults to a subdirectory of data_dir.
     archive_dir: str = ""
-    #: Id of a lost log that the root's controller may give up, as its refusal to start names it. No other log is given
-    #: up.
+    #: Allows the root controller to start without the lost event log that has this ID. The startup error shows the ID.
+    #: Has no effect on any other log.
     abandon: str = ""
     access: EtcdAccessSection = field(default_factory=EtcdAccessSection)
 
@@ -145,39 +147,42 @@ class LogSection:
 class TrustSection:
     """Signing keys, the root of trust and the bundle key."""
 
-    #: Public key of the root, in hexadecimal.
+    #: The federation's root public key, in hexadecimal.
     root_public_key: PublicKey
-    #: PEM file with the controller's first Ed25519 signing key. Later ones are in data_dir/keys. Absent: all are there.
+    #: PEM file containing the controller's initial Ed25519 signing key. Rotated keys are stored in data_dir/keys. If
+    #: unset, the initial key is read from there too.
     signing_key: Path | None = None
-    #: The signed genesis record. Only for the root's controller.
+    #: File containing the signed genesis record. Root controller only.
     genesis: str = ""
-    #: PEM file with the certificates of the own domain's authority. Only for the root's controller. It is read
-    #: until the log has that authority. Empty: until then, the own certificate chain counts.
+    #: PEM file containing the root domain's CA certificates. Root controller only. Used only until the CA has been
+    #: recorded in the event log. If empty, the controller's own certificate chain is used.
     certificate_authority: str = ""
-    #: PEM file with the X25519 key to which bundles for this controller are encrypted. Replicas share it. Empty:
-    #: bundles are not encrypted.
+    #: PEM file containing the X25519 key that decrypts bundles for this controller. Must be the same on all replicas.
+    #: If empty, bundles are not encrypted.
     bundle_key: str = ""
-    #: File with the chain of roots from `root_public_key` to the genesis. Empty: that key itself signed the genesis.
+    #: File containing the chain of root keys from `root_public_key` to the key that signed the genesis record. Leave
+    #: empty if they are the same key.
     root_chain: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsSection:
-    """Certificates. With them, the controller uses mutual TLS, except for users, enrollment and channelz."""
+    """TLS certificates. Enables mTLS on all gRPC listeners except those for users, enrollment and channelz."""
 
-    #: Directory with identity.pem and roots.pem, as created by `souverixctl pki issue`. What the controller renews is
-    #: in data_dir/keys. If this section names no files, all are there.
+    #: Directory containing identity.pem and roots.pem, as created by `souverixctl pki issue`. Renewed certificates are
+    #: stored in data_dir/keys. If this section specifies no files, all certificates are read from there.
     directory: str = ""
-    #: PEM file with the certificate chain. Use it with `key` and `roots`, instead of `directory`.
+    #: PEM file containing the certificate chain. Set it together with `key` and `roots` as an alternative to
+    #: `directory`.
     certificate: str = ""
-    #: PEM file with the key.
+    #: PEM file containing the private key.
     key: str = ""
-    #: PEM file with the trusted roots.
+    #: PEM file containing the trusted root CAs.
     roots: str = ""
 
     @property
     def files(self) -> TrustFiles | None:
-        """The files of the certificates, the key and the roots; None if none are named."""
+        """The certificate, key and root CA files, or None if the section does not specify any."""
         if self.directory:
             return TrustFiles.in_directory(Path(self.directory))
         paths = (self.certificate, self.key, self.roots)
@@ -186,124 +191,126 @@ class TlsSection:
 
 @dataclass(frozen=True, slots=True)
 class CaSection:
-    """The certificate authority of the own domain, if this controller issues certificates for it."""
+    """The domain's CA. Required for the controller to issue certificates."""
 
-    #: Directory with ca-key.pem, ca.pem and roots.pem, as created by `souverixctl pki issue-ca`. An authority in
-    #: data_dir/keys counts instead. Empty: it is there.
+    #: Directory containing ca-key.pem, ca.pem and roots.pem, as created by `souverixctl pki issue-ca`. A CA in
+    #: data_dir/keys takes precedence, and is required if this setting is empty.
     directory: str = ""
-    #: File whose first line is the passphrase of the key. Empty: the key is not encrypted.
+    #: File whose first line is the CA key's passphrase. Leave empty if the key is not encrypted.
     passphrase_file: str = ""
-    #: The pkcs11: URI of the key, with module-path and pin-source; the same at all replicas. The leader moves a key
-    #: that is in a file there. Empty: the key stays where it is.
+    #: PKCS#11 URI of the CA key, including module-path and pin-source. Must be the same on all replicas. If the key is
+    #: currently in a file, the leader moves it into the token. If empty, the key is not moved.
     key: str = ""
-    #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
+    #: Lifetime of node and relay certificates, in hours. Certificates are renewed after two thirds of their lifetime.
     machine_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
-    #: Lifetime of the certificates that the controller issues to itself, in hours. A certificate with a longer lifetime
-    #: is renewed as if it had this one.
+    #: Lifetime of the certificates that the controller issues to itself, in hours. A longer-lived certificate is
+    #: renewed on the same schedule.
     controller_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = (
         168.0
     )
-    #: How many days after its expiry a certificate can still be renewed at the enrollment listener. Someone who finds
-    #: an old disk can do this, too, so it should not be longer than machines are offline.
+    #: Number of days after expiry during which a certificate can still be renewed through the enrollment listener.
+    #: Anyone who obtains an old disk can do the same, so set this no higher than the longest expected outage.
     recovery_days: Annotated[float, above_zero(MAX_RECOVERY.days)] = 90.0
 
 
 @dataclass(frozen=True, slots=True)
 class ParentSection:
-    """The controller above this one."""
+    """The parent controller."""
 
-    #: Id of the controller.
+    #: ID of the parent controller.
     controller: Id
-    #: Addresses of all its replicas.
+    #: Addresses of all the parent's replicas.
     addresses: Annotated[tuple[Address, ...], Rule("at least one address", bool)]
-    #: Ed25519 public key of the parent's controller, in hexadecimal. Needed if the first contact is a bundle, because
-    #: the log does not hold the key yet. Empty: bundles are accepted only once the log holds the key.
+    #: The parent controller's Ed25519 public key, in hexadecimal. Required if the first sync is by bundle. If empty,
+    #: bundles are rejected until the key has been replicated to the event log.
     public_key: PublicKey = ""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentsSection:
-    """Settings for the agents of nodes."""
+    """Admission, heartbeats and rate limits for node agents."""
 
-    #: How machines that no operator has named are admitted. "open": any join token admits a machine at once, and an
-    #: unknown node with a manually issued certificate is created, without attributes, when it connects. "known": a
-    #: machine whose token names no node waits for approval, and unknown nodes cannot connect.
+    #: Admission policy for machines that have not been registered in advance. With "open", any join token admits a
+    #: machine immediately, and an unknown node with a manually issued certificate is registered, without attributes,
+    #: when it connects. With "known", a machine whose token is not tied to a node waits for approval, and unknown nodes
+    #: cannot connect.
     enrollment: Annotated[str, one_of("known", "open")] = "known"
-    #: How often agents send a heartbeat, as long as `max_heartbeats_per_s` allows it. Nearly all bytes of an idle link
-    #: are heartbeats.
+    #: Interval between agent heartbeats, subject to `max_heartbeats_per_s`. Heartbeats account for nearly all traffic
+    #: on an idle link.
     heartbeat_interval_s: Annotated[float, at_least(0.1)] = 2.5
-    #: Heartbeats per second of all nodes together. With more nodes the interval grows, up to a minute, and a lost node
-    #: is noticed later. The default takes about a tenth of a core: 2.5 s up to 625 nodes, and 40 s for 10,000.
+    #: Maximum combined heartbeat rate of all nodes. To stay within it, the controller lengthens the interval up to one
+    #: minute, which delays failure detection. The default uses about a tenth of a CPU core, and gives an interval of
+    #: 2.5 s for up to 625 nodes and 40 s for 10,000.
     max_heartbeats_per_s: Annotated[float, at_least(0.1)] = 250.0
-    #: Most nodes that are connected at once, directly or through relays. A relay's own node is one of them.
+    #: Maximum number of connected nodes, whether direct or relayed. A relay's own node counts towards the limit.
     max_links: int = 10_000
-    #: Most nodes with a backlog that are admitted per second. Absent: as many as the controller can take. Set it only
-    #: to spare something else, such as a thin uplink.
+    #: Maximum number of nodes with a report backlog to admit per second. If unset, only the controller's capacity
+    #: limits the rate. Set it only to protect another resource, such as a slow uplink.
     reconnect_limit_per_s: Annotated[float, at_least(0.1)] | None = None
-    #: The same for nodes without a backlog.
+    #: Maximum number of nodes without a report backlog to admit per second.
     arrivals_per_s: Annotated[float, at_least(0.1)] | None = None
-    #: How many replays of more than 64 reports may run at once. It bounds the memory for staged reports.
+    #: Maximum number of concurrent replays of more than 64 reports. Limits the memory used for staged reports.
     max_replays: Annotated[int, at_least(1)] = 32
-    #: What one node may add to the logs in the long run, in KiB per second. It has this much for reports, and as much
-    #: for blobs. The default is above what an agent with the default interval and the largest state sends.
+    #: Sustained rate at which one node may write to the event log, in KiB per second. Applies separately to reports and
+    #: blobs. The default is enough for an agent that reports the largest possible state at the default interval.
     budget_kib_per_s: Annotated[float, at_least(0.01)] = 2.0
-    #: What it may add at once, in MiB. After an absence, it may also add what its rate has earned meanwhile.
+    #: Burst allowance per node, in MiB. A node that reconnects may also use the budget that accrued while it was
+    #: offline.
     budget_burst_mib: Annotated[float, at_least(0.01)] = 8.0
 
 
 @dataclass(frozen=True, slots=True)
 class PayloadsSection:
-    """The content of artifacts that this replica stores."""
+    """Storage for artifact payloads on this replica."""
 
-    #: How much disk space payloads may take, in GiB. Above it, those that were fetched from the parent are removed, the
-    #: least recently used first. Uploaded ones stay until they are deleted.
+    #: Disk quota for payloads, in GiB. When it is exceeded, payloads fetched from the parent are evicted, least
+    #: recently used first. Uploaded payloads are never evicted.
     max_gib: Annotated[float, at_least(0.01)] = 20.0
 
 
 @dataclass(frozen=True, slots=True)
 class BackupSection:
-    """Backups of this replica on a schedule, and the key for which all of its backups are encrypted."""
+    """Scheduled backups and backup encryption."""
 
-    #: Directory for the backups, best on another disk or host. Empty: none are made on a schedule.
+    #: Directory for scheduled backups, preferably on another disk or host. If empty, scheduled backups are disabled.
     directory: str = ""
-    #: Time between two backups, in hours. Each is a complete copy. It is restored on trial at once.
+    #: Interval between backups, in hours. Every backup is a full backup, and is verified immediately by a test restore.
     interval_h: Annotated[float, above_zero(24 * 366)] = 24.0
-    #: How many backups are kept. Older ones are deleted after a newer one was restored on trial.
+    #: Number of backups to retain. Older backups are deleted only after a newer backup has passed its test restore.
     keep: Annotated[int, at_least(1)] = 7
-    #: Public key of age (age1…), as `souverixctl backup new-key` prints it. Backups are encrypted for it, and only
-    #: then have private keys and passwords. Keep its private key on another host. Empty: they are not encrypted.
+    #: The age public key (age1…) to encrypt backups to, as printed by `souverixctl backup new-key`. Store the private
+    #: key on another host. If empty, backups are unencrypted and omit private keys and passwords.
     encrypt_to: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class OidcSection:
-    """The OpenID provider whose tokens are accepted at `listen.user_address`."""
+    """The OIDC provider whose tokens are accepted on `listen.user_address`."""
 
-    #: Name of the provider in principals and groups, such as "corp" in oidc:alice@corp. Use the same at all
+    #: Provider name used in principals and groups, such as "corp" in oidc:alice@corp. Use the same name on all
     #: controllers.
     name: Id
-    #: Exact value of the claim `iss`.
-    issuer: Filled
-    #: A value that the claim `aud` must contain.
-    audience: Filled
-    #: JSON file with the provider's public keys (JWKS). Then only these count, and the file is checked for changes
-    #: every second. Absent: the controller fetches the keys from the issuer.
+    #: The required value of the `iss` claim.
+    issuer: NonEmptyString
+    #: A value that the `aud` claim must contain.
+    audience: NonEmptyString
+    #: JWKS file containing the provider's public keys. If set, only these keys are trusted, and the file is checked for
+    #: changes every second. If unset, the controller fetches the keys from the issuer.
     jwks: Path | None = None
-    #: PEM file with the trusted roots for fetching them. Empty: those of this host.
+    #: PEM CA bundle that verifies the provider when fetching keys. Defaults to the system trust store.
     ca: str = ""
-    #: Claim with the user's name. Users must not be able to change it.
-    name_claim: Filled = "sub"
-    #: Claim with the user's groups. Empty: groups are not read.
+    #: The claim that contains the user name. Choose a claim that users cannot change.
+    name_claim: NonEmptyString = "sub"
+    #: The claim that contains the user's groups. If empty, groups are ignored.
     groups_claim: str = "groups"
-    #: How far the provider's clock may differ. Clocks that differ by more than five minutes are wrong.
+    #: Tolerated clock skew between the provider and the controller, up to five minutes.
     clock_skew_s: Annotated[float, at_least(0, 300)] = 60.0
-    #: Longest accepted lifetime of a token, in seconds. The default is a working day, because a token cannot be revoked
-    #: before it expires.
+    #: Maximum accepted token lifetime, in seconds. Tokens cannot be revoked, so the default is one working day.
     max_lifetime_s: Annotated[float, at_least(1, 7 * 24 * 3600)] = 12 * 3600.0
 
     @property
     def rules(self) -> TokenRules:
-        """Returns the rules by which tokens are accepted."""
+        """The token validation rules."""
         return TokenRules(
             provider=self.name,
             issuer=self.issuer,
@@ -317,22 +324,21 @@ class OidcSection:
 
 @dataclass(frozen=True, slots=True)
 class AccessSection:
-    """Who may call which methods."""
+    """RBAC and user authentication."""
 
-    #: "enforce": role bindings are enforced. "off": everybody may call everything. Empty: enforced with TLS, off
-    #: without.
+    #: "enforce" enables RBAC. "off" allows every caller to call every method. If empty, RBAC is enabled when TLS is.
     mode: Annotated[str, one_of("enforce", "off")] = ""
-    #: Principals that are fleet-admin at this controller. Somebody must grant the first roles.
+    #: Principals that have the fleet-admin role on this controller. Use this to bootstrap the first role bindings.
     admins: tuple[Annotated[str, _PRINCIPAL], ...] = ()
-    #: Without this section, no provider's tokens are accepted.
+    #: If this section is omitted, OIDC tokens are rejected.
     oidc: OidcSection | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DomainConnectivitySection(Thresholds):
-    """Thresholds for the nodes of one domain. All settings of [connectivity] are possible, and are the defaults."""
+    """Overrides for one domain's nodes. Accepts every [connectivity] setting and inherits the values that it omits."""
 
-    #: Id of the domain.
+    #: Domain ID.
     domain: Id
 
 
@@ -345,16 +351,18 @@ class ConnectivitySection(Thresholds):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DomainLifecycleSection(Automation):
-    """Settings for the nodes of one domain. All settings of [lifecycle] are possible, and are the defaults."""
+    """Overrides for one domain's nodes. Accepts every [lifecycle] setting and inherits the values that it omits."""
 
-    #: Id of the domain.
+    #: Domain ID.
     domain: Id
 
 
 @dataclass(frozen=True, slots=True)
 class LifecycleSection(Automation):
-    """Who moves nodes to their next lifecycle stage: the controller, by evidence ("automatic"), or operators and their
-    programs ("by-operator").
+    """Controls how nodes advance through their lifecycle.
+
+    With "automatic", the controller advances nodes based on their observed state. With "by-operator", operators or
+    external automation do.
     """
 
     domains: tuple[DomainLifecycleSection, ...] = ()
@@ -362,52 +370,53 @@ class LifecycleSection(Automation):
 
 @dataclass(frozen=True, slots=True)
 class AttentionKindSection:
-    """The weight of one kind of item."""
+    """The ranking weight for one kind of attention item."""
 
-    #: The kind, as `souverixctl get attention` shows it.
+    #: The kind, as shown by `souverixctl get attention`.
     kind: KindName
-    #: 10 is normal. 0: no such items.
+    #: The baseline weight is 10. A weight of 0 suppresses this kind.
     weight: float
 
 
 @dataclass(frozen=True, slots=True)
 class AttentionDomainSection:
-    """The weight of items in one domain and the domains below it, compared with other domains."""
+    """The relative ranking weight of attention items in one domain and its descendants."""
 
-    #: Id of the domain.
+    #: Domain ID.
     domain: Id
-    #: 1 is normal.
+    #: The baseline weight is 1.
     weight: float
 
 
 @dataclass(frozen=True, slots=True)
 class AttentionSection:
-    """Grouping and weights of the attention queue."""
+    """Grouping and ranking in the attention queue."""
 
-    #: More items of one kind in one domain are shown as a group, because they probably have a common cause.
+    #: If a domain has more than this many items of one kind, they are grouped, because they probably share a cause.
     group_threshold: Annotated[int, at_least(1)] = 20
-    #: How long before its end a waiver is shown, so that somebody can fix the drift or extend the waiver.
+    #: How long before its expiry a waiver appears in the queue, so that operators can fix the drift or extend the
+    #: waiver.
     waiver_notice_s: float = rules.AttentionLimits().waiver_notice_s
-    #: An item that nobody has handled in this time has twice the weight.
+    #: The age at which an unhandled item's weight doubles.
     age_doubles_after_s: Annotated[float, at_least(1)] = rules.AGE_DOUBLES_AFTER_S
-    #: Most by which age multiplies the weight of an item.
+    #: Maximum factor by which age can increase an item's weight.
     age_cap: Annotated[float, at_least(1)] = rules.AGE_CAP
-    #: Weights of the severities low (1), medium (2), high (5) and critical (10).
+    #: Weights by severity. The defaults are 1 for low, 2 for medium, 5 for high and 10 for critical.
     severities: dict[Annotated[str, one_of(*SEVERITIES)], float] = field(default_factory=dict)
     kinds: tuple[AttentionKindSection, ...] = ()
     domains: tuple[AttentionDomainSection, ...] = ()
 
     def limits(self) -> rules.AttentionLimits:
-        """Returns the thresholds of items."""
+        """Returns the thresholds for raising attention items."""
         return rules.AttentionLimits(waiver_notice_s=self.waiver_notice_s)
 
     def weights(self) -> rules.AttentionWeights:
-        """Returns the weights of items."""
+        """Returns the weights for ranking attention items."""
         severities = {SEVERITIES[name]: weight for name, weight in self.severities.items()}
         return rules.AttentionWeights(
-            {each.kind: each.weight for each in self.kinds},
+            {section.kind: section.weight for section in self.kinds},
             {**rules.SEVERITY_FACTORS, **severities},
-            {each.domain: each.weight for each in self.domains},
+            {section.domain: section.weight for section in self.domains},
             self.age_doubles_after_s,
             self.age_cap,
         )
@@ -423,13 +432,13 @@ class ControllerConfig:
     log: LogSection = field(default_factory=LogSection)
     history: HistorySection = field(default_factory=HistorySection)
     advisories: AdvisoriesSection = field(default_factory=AdvisoriesSection)
-    #: Without this section, there is no TLS, and only loopback addresses are accepted.
+    #: If this section is omitted, TLS is disabled and only loopback addresses are allowed.
     tls: TlsSection | None = None
-    #: Without this section, this controller issues no certificates.
+    #: If this section is omitted, the controller cannot issue certificates.
     ca: CaSection | None = None
-    #: Only the root's controller has no parent.
+    #: Required on every controller except the root controller.
     parent: ParentSection | None = None
-    #: Without this section, the settings that the parent declared apply.
+    #: If this section is omitted, the sync strategy set by the parent applies.
     sync: SyncSection | None = None
     downstream: DownstreamSection = field(default_factory=DownstreamSection)
     agents: AgentsSection = field(default_factory=AgentsSection)
@@ -441,23 +450,23 @@ class ControllerConfig:
     telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
     attention: AttentionSection = field(default_factory=AttentionSection)
     lifecycle: LifecycleSection = field(default_factory=LifecycleSection)
-    #: Only the leader sends.
+    #: Only the leader sends alerts.
     webhooks: tuple[WebhookSection, ...] = ()
-    #: Without this section, audit entries are not sent.
+    #: If this section is omitted, audit entries are not forwarded.
     audit_receiver: AuditReceiverSection | None = None
 
     @property
     def archive_directory(self) -> Path:
-        """Returns the directory of the log's archive."""
+        """The event log archive directory."""
         configured = self.log.archive_dir
         return Path(configured) if configured else self.controller.data_dir / "archive"
 
     @property
     def blob_directory(self) -> Path:
-        """Returns the directory of blobs."""
+        """The blob store directory."""
         return self.controller.data_dir / "values"
 
     @property
     def access_enforced(self) -> bool:
-        """Returns whether roles are enforced."""
+        """Whether RBAC is enabled."""
         return self.access.mode == "enforce" or (not self.access.mode and self.tls is not None)

@@ -1,4 +1,4 @@
-"""The service that runs a configuration file."""
+"""Finds the system service that uses a configuration file."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from controller.config.sections import ConfigError
 from souverix.diagnosis.service import Service
 
 
-def service_of(path: Path) -> Service:
-    """Returns how the replica with a configuration file runs on this host."""
+def find_service(path: Path) -> Service:
+    """Returns the unit, user and environment of the replica that uses the configuration file at `path`."""
     data_dir = None
     with contextlib.suppress(ConfigError):
         data_dir = load_config(path).controller.data_dir

@@ -1,4 +1,4 @@
-"""The settings by which a controller syncs with its parent."""
+"""The [sync] section: how a controller syncs with its parent."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ class SyncSection:
 
     #: When the controller connects to its parent.
     mode: Annotated[str, one_of("continuous", "periodic", "opportunistic", "manual")] = "continuous"
-    #: "periodic": time between two sessions. "opportunistic": how often a link is expected at least. "continuous": the
-    #: longest time without a heartbeat. "manual": how often a sync or a bundle is expected. 0: the mode's default.
+    #: The meaning depends on the mode: the interval between sessions ("periodic"), the longest expected time without a
+    #: link ("opportunistic"), the maximum time between heartbeats ("continuous"), or the expected interval between
+    #: syncs or bundles ("manual"). 0 selects the mode's default.
     frequency_s: float = 0.0
-    #: Most events that are sent together. 0: the default.
+    #: Maximum number of events per batch. 0 selects the default.
     batch_size: int = 0

@@ -1,1 +1,1 @@
-"""`check`, `doctor` and `support-bundle` of a controller."""
+"""The controller's `check`, `doctor` and `support-bundle` commands."""

@@ -1,6 +1,7 @@
-"""Loads what a replica loads when it starts, by assembling one that is never started.
+"""Validates a configuration by assembling a replica without starting it.
 
-It changes nothing, and works while the replica runs: the assembled one has a scratch directory and an empty log.
+The assembled replica uses a temporary directory and an empty log, so the check is read-only and safe to run next to a
+live replica.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from controller.config.file import listen_addresses
 from controller.config.named_files import list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.features.peers.bootstrap import load_genesis
-from controller.pki.authority_files import read_authorities, unpublished_file
+from controller.pki.authority_files import read_ca_file, unpublished_file
 from controller.pki.root_of_trust import check_roots
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
@@ -40,25 +41,31 @@ from souverix.trust.files import Credentials
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
-    """What the replica would run with."""
+class StartupCheckResult:
+    """The credentials and sync strategy that the replica would use, and any findings from loading them."""
 
     #: None without TLS.
     credentials: Credentials | None
     strategy: Strategy
-    #: What would not stop the start, and what could not be tested.
+    #: Warnings that would not prevent startup, and checks that were skipped.
     findings: list[Finding]
-    #: The key of its authority, if that is in a PKCS#11 token.
+    #: The CA key, if it is stored in a PKCS#11 token.
     pkcs11_key: Pkcs11Key | None = None
 
     def tls(self, levels_up: int = 0) -> ClientTls | None:
-        """Returns the TLS settings to dial this controller, or one above it."""
-        own = self.credentials
-        return ClientTls.of(own, own.controller_name(levels_up)) if own else None
+        """Returns the TLS settings for connecting to this controller, or to its ancestor `levels_up` levels higher."""
+        credentials = self.credentials
+        return (
+            ClientTls.of(credentials, credentials.controller_name(levels_up))
+            if credentials
+            else None
+        )
 
 
-async def load(config: ControllerConfig) -> Loaded:
-    """Raises `ConfigError` and `LogError`, as the start would."""
+async def check_startup(config: ControllerConfig) -> StartupCheckResult:
+    """Loads everything that a replica needs at startup. Raises the same `ConfigError` or `LogError` as
+    startup would.
+    """
     check_data_format(config.controller.data_dir)
     _check_host(config)
     check_log_settings(config)
@@ -66,13 +73,13 @@ async def load(config: ControllerConfig) -> Loaded:
         raise ConfigError(problem)
     with tempfile.TemporaryDirectory(prefix="souverix-check-") as scratch:
         try:
-            async with app.assemble(_in_scratch(config, Path(scratch))) as host:
+            async with app.assemble(_redirect_to_scratch(config, Path(scratch))) as host:
                 replica = host.replica
-                findings = [*_compare_with_log(config, replica), *_later_failures(config)]
+                findings = [*_compare_with_log(config, replica), *_find_runtime_problems(config)]
                 credentials = replica.credentials.current if replica.credentials else None
                 key = host.issuer.authority().key if host.issuer else None
-                named = key if isinstance(key, Pkcs11Key) else None
-                return Loaded(credentials, strategy_of(replica), findings, named)
+                pkcs11_key = key if isinstance(key, Pkcs11Key) else None
+                return StartupCheckResult(credentials, strategy_of(replica), findings, pkcs11_key)
         except ConfigError as error:
             raise ConfigError(
                 str(error).replace(scratch, str(config.controller.data_dir))
@@ -80,7 +87,7 @@ async def load(config: ControllerConfig) -> Loaded:
 
 
 def _check_host(config: ControllerConfig) -> None:
-    """Checks what the assembled replica leaves alone. Raises `ConfigError`."""
+    """Checks directories, listen addresses and exporters, which the temporary replica skips. Raises `ConfigError`."""
     directories = {
         "controller.data_dir": config.controller.data_dir,
         "log.archive_dir": config.archive_directory,
@@ -92,15 +99,15 @@ def _check_host(config: ControllerConfig) -> None:
             raise ConfigError(f"{setting}: {problem}")
     for setting, address in listen_addresses(config).items():
         if problem := why_not_here(address):
-            raise ConfigError(f"{setting} {address} cannot be bound: {problem}")
+            raise ConfigError(f"cannot bind {setting} {address}: {problem}")
     try:
         import_exporters(config.telemetry)
     except TelemetryUnavailable as error:
         raise ConfigError(str(error)) from error
 
 
-def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
-    """Returns the configuration with all that a replica writes to in `scratch`. Raises `ConfigError`."""
+def _redirect_to_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
+    """Copies key files to `scratch` and returns a configuration that writes only there. Raises `ConfigError`."""
     data_dir, copies = config.controller.data_dir, config.history.copies
     for file in list_referenced_files(config):
         if file.path.is_relative_to(data_dir):
@@ -110,7 +117,7 @@ def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
                 with contextlib.suppress(FileNotFoundError):
                     shutil.copy(file.path, copy)
             except OSError as error:
-                raise ConfigError(f"{file.path} cannot be read: {error.strerror}") from error
+                raise ConfigError(f"failed to read {file.path}: {error.strerror}") from error
     return replace(
         config,
         controller=replace(config.controller, data_dir=scratch),
@@ -121,48 +128,52 @@ def _in_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
 
 
 def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Finding]:
-    """Does what the start does once it knows the log, by the replica's stored copy of it. Raises `ConfigError`."""
+    """Runs the startup checks that depend on the event log, using the replica's local store. Raises `ConfigError`."""
     data_dir, state = config.controller.data_dir, replica.state
     store = data_dir / "store.sqlite"
     has_run = store.exists() or witness_in(data_dir).load() is not None
-    # A replica that has never run may find the log of others.
-    is_known = not has_run and not config.log.endpoints
+    # On its first start, a replica with an external etcd may find a log that other replicas have written.
+    is_log_known = not has_run and not config.log.endpoints
     if has_run:
         try:
             read_stored_state(store, state)
-            is_known = True
+            is_log_known = True
         except StoreError as error:
-            yield Finding(Step.SETTINGS, Outcome.UNTESTED, f"not compared with the log: {error}")
+            yield Finding(
+                Step.SETTINGS,
+                Outcome.UNTESTED,
+                f"could not compare the configuration with the event log: {error}",
+            )
     check_roots(state, config)
     try:
-        _load_first_facts(replica)
+        _load_bootstrap_files(replica)
     except ConfigError as error:
-        if is_known:
+        if is_log_known:
             raise
-        yield _warning(str(error), "correct it, unless the log has its content already")
-    for difference in find_config_mismatches(config, state):
-        yield _warning(*difference.message.rsplit("; ", 1))
+        yield _warning(str(error), "fix the file, unless its contents are already in the event log")
+    for mismatch in find_config_mismatches(config, state):
+        yield _warning(*mismatch.message.rsplit("; ", 1))
 
 
-def _load_first_facts(replica: Replica) -> None:
-    """Loads the files whose content the leader would write to the log. Raises `ConfigError`."""
+def _load_bootstrap_files(replica: Replica) -> None:
+    """Loads the genesis and CA files that the leader would write to the event log. Raises `ConfigError`."""
     config, state, credentials = replica.config, replica.state, replica.credentials
     own_domain = config.controller.domain
     if config.trust.genesis and own_domain not in state.authority.records:
         load_genesis(replica)
     if file := unpublished_file(config, state):
-        read_authorities(file, credentials)
+        read_ca_file(file, credentials)
 
 
-def _later_failures(config: ControllerConfig) -> Iterator[Finding]:
+def _find_runtime_problems(config: ControllerConfig) -> Iterator[Finding]:
     for file in list_referenced_files(config):
         if not file.is_optional and not os.path.exists(file.path):
             yield _warning(
-                f"{file.setting}: {file.path} is missing", "put it back, or correct the setting"
+                f"{file.setting}: {file.path} is missing", "restore the file or correct the setting"
             )
     if config.backup.directory and (problem := why_unwritable(Path(config.backup.directory))):
-        yield _warning(f"backup.directory: {problem}", "give the directory to that user")
+        yield _warning(f"backup.directory: {problem}", "make that user the owner of the directory")
 
 
-def _warning(message: str, cure: str = "") -> Finding:
-    return Finding(Step.SETTINGS, Outcome.WARNING, message, cure)
+def _warning(message: str, remedy: str = "") -> Finding:
+    return Finding(Step.SETTINGS, Outcome.WARNING, message, remedy)

@@ -1,4 +1,4 @@
-"""Finds out why a replica does not serve, or does not reach its parent."""
+"""Diagnoses why a replica is not serving or cannot reach its parent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import grpc
 
 from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig, ParentSection
-from controller.diagnosis.check import Loaded, load
+from controller.diagnosis.check import StartupCheckResult, check_startup
 from controller.eventlog.errors import LogError
 from controller.replica.configured_log import external_log_exists
 from souverix.diagnosis.findings import Finding, Outcome, Step, first_failure
@@ -28,88 +28,96 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.errors import KeyUnavailable
 from souverix.v1 import authority_pb2, controller_pb2, controller_pb2_grpc
 
-_RENEWAL = (
-    "start the controller if it has its domain's authority, so that it renews its certificate; otherwise issue one: "
-    "souverixctl pki issue controller"
+_RENEWAL_HINT = (
+    "if the controller has its domain's CA, start it to renew the certificate; otherwise issue a "
+    "certificate with: souverixctl pki issue controller"
 )
 
-#: With these modes, there may be no way to the parent now.
-_OCCASIONAL = (authority_pb2.SYNC_MODE_MANUAL, authority_pb2.SYNC_MODE_OPPORTUNISTIC)
+#: Sync modes in which it is normal for the parent to be unreachable.
+_INTERMITTENT_MODES = (authority_pb2.SYNC_MODE_MANUAL, authority_pb2.SYNC_MODE_OPPORTUNISTIC)
 
 
 @dataclass(slots=True)
-class Examination:
-    """The findings, and what the running replica has said about itself."""
+class ReplicaDiagnosis:
+    """The diagnostic findings, and the status reported by the running replica."""
 
     findings: list[Finding]
-    #: None: it has not answered.
+    #: None if the replica did not respond.
     status: controller_pb2.GetStatusResponse | None = None
-    #: None: only the leader knows them.
+    #: None unless the replica is the leader.
     peers: controller_pb2.ListPeersResponse | None = None
 
 
-def load_as_service(path: Path, service: Service) -> tuple[ControllerConfig, Loaded]:
-    """Loads everything with the rights of the service. The first finding says so.
+def load_as_service(path: Path, service: Service) -> tuple[ControllerConfig, StartupCheckResult]:
+    """Loads and checks the configuration as the service user. The first finding identifies that user.
 
-    Raises `ConfigError`, `LogError`, `OSError`.
+    Raises `ConfigError`, `LogError` or `OSError`.
     """
-    # Only a unit is known to read this very file. Another may be a draft that only its author can read.
+    # A file that no systemd unit uses may be a draft that only its author can read, so load it before switching user.
     config = None if service.unit else load_config(path)
     with service.as_user() as user:
         config = config or load_config(path)
-        loaded = asyncio.run(load(config))
-    own = config.controller
-    message = f"controller {own.id} of domain {own.domain}, loaded as user {user}"
-    loaded.findings.insert(0, Finding(Step.SETTINGS, Outcome.OK, message))
-    return config, loaded
+        startup = asyncio.run(check_startup(config))
+    identity = config.controller
+    message = f"controller {identity.id} of domain {identity.domain}, loaded as user {user}"
+    startup.findings.insert(0, Finding(Step.SETTINGS, Outcome.OK, message))
+    return config, startup
 
 
-def examine(path: Path, service: Service, timeout_s: float) -> Examination:
-    """Tests the settings, the log, the replica's own listener, and the path to the parent."""
+def diagnose(path: Path, service: Service, timeout_s: float) -> ReplicaDiagnosis:
+    """Checks the configuration, the event log, the local listener and the connection to the parent."""
     try:
-        config, loaded = load_as_service(path, service)
+        config, startup = load_as_service(path, service)
     except (ConfigError, LogError, OSError) as error:
-        cure = "correct the setting or the file; the service's user must be able to read it"
-        return Examination([Finding(Step.SETTINGS, Outcome.FAILED, str(error), cure)])
-    found = Examination([*loaded.findings, *_test_log(config, timeout_s)])
-    found.findings += _test_authority_key(config, loaded, service)
-    found.findings += _test_own_listener(config, loaded.tls(), service, timeout_s)
-    _ask_replica(found, config.listen.address, loaded.tls(), timeout_s)
+        remedy = "correct the setting or file, and make sure that the service user can read it"
+        return ReplicaDiagnosis([Finding(Step.SETTINGS, Outcome.FAILED, str(error), remedy)])
+    diagnosis = ReplicaDiagnosis([*startup.findings, *_test_log(config, timeout_s)])
+    diagnosis.findings += _test_ca_key(config, startup, service)
+    diagnosis.findings += _test_own_listener(config, startup.tls(), service, timeout_s)
+    _fetch_replica_status(diagnosis, config.listen.address, startup.tls(), timeout_s)
     if config.parent is not None:
-        found.findings += _test_parent(config.parent, loaded, found, service, timeout_s)
-    return found
+        diagnosis.findings += _test_parent(config.parent, startup, diagnosis, service, timeout_s)
+    return diagnosis
 
 
 def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
-    """A log on this host is tested by the replica's answer."""
+    """Checks an external etcd cluster. A local event log is covered by the listener check."""
     if config.log.kind == "etcd" and config.log.endpoints:
         try:
             asyncio.run(asyncio.wait_for(external_log_exists(config.log), timeout_s))
         except (LogError, TimeoutError) as error:
-            message = str(error) or f"etcd gives no answer within {timeout_s:g} s"
-            cure = "start a majority of etcd's members, or correct log.endpoints and [log.access]"
-            yield Finding(Step.SERVICE, Outcome.FAILED, message, cure, "event log")
+            message = str(error) or f"etcd did not respond within {timeout_s:g} s"
+            remedy = "restore etcd's quorum, or correct log.endpoints and [log.access]"
+            yield Finding(Step.SERVICE, Outcome.FAILED, message, remedy, "event log")
         else:
-            yield Finding(Step.SERVICE, Outcome.OK, "etcd answers", subject="event log")
+            yield Finding(Step.SERVICE, Outcome.OK, "etcd is reachable", subject="event log")
 
 
-def _test_authority_key(
-    config: ControllerConfig, loaded: Loaded, service: Service
+def _test_ca_key(
+    config: ControllerConfig, startup: StartupCheckResult, service: Service
 ) -> Iterator[Finding]:
-    """Makes one signature, if the key is in a PKCS#11 token."""
-    finding = partial(Finding, Step.SERVICE, subject="authority key")
-    if (key := loaded.pkcs11_key) is not None:
+    """Creates a test signature if the CA key is in a PKCS#11 token."""
+    finding = partial(Finding, Step.SERVICE, subject="CA key")
+    if (key := startup.pkcs11_key) is not None:
         try:
             with service.as_user():
                 key.check()
         except KeyUnavailable as error:
-            cure = "connect the PKCS#11 token, or correct its PIN or ca.key; issuing then goes on by itself"
-            yield finding(Outcome.FAILED, str(error), cure)
+            remedy = (
+                "connect the PKCS#11 token, or correct its PIN or ca.key; certificate issuance resumes "
+                "automatically"
+            )
+            yield finding(Outcome.FAILED, str(error), remedy)
         else:
-            yield finding(Outcome.OK, f"{key.uri.name} signs")
+            yield finding(Outcome.OK, f"test signature with {key.uri.name} succeeded")
     elif config.ca is not None and config.ca.key:
-        cure = "restart the leader with this setting; if it stays so, `souverixctl get attention` says why"
-        yield finding(Outcome.WARNING, "it is still in a file, although ca.key is set", cure)
+        remedy = (
+            "restart the leader with ca.key set; if the warning persists, run `souverixctl get "
+            "attention` for the cause"
+        )
+        yield finding(
+            Outcome.WARNING, "ca.key is set, but the CA key is still stored in a file", remedy
+        )
 
 
 def _test_own_listener(
@@ -121,60 +129,76 @@ def _test_own_listener(
         setting="listen.address",
         addresses=(address,),
         tls=tls,
-        renewal=_RENEWAL,
-        check_role=_own_role,
+        renewal=_RENEWAL_HINT,
+        check_role=_check_leadership,
     )
     findings = RouteTest(destination, Route(address, address), timeout_s).run().findings
     if (last := findings[-1]).step is Step.ROUTE and last.outcome is Outcome.FAILED:
-        start = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else "start it"
-        message = f"it does not run, or still replays its log ({last.message})"
+        start = (
+            f"systemctl enable --now {unit}; journalctl --unit {unit}"
+            if unit
+            else "start the controller"
+        )
+        message = f"the replica is not running or is still replaying its event log ({last.message})"
         findings = [Finding(Step.SERVICE, Outcome.FAILED, message, start)]
-    return [replace(each, subject=f"{destination.name} {address}") for each in findings]
+    return [replace(finding, subject=f"{destination.name} {address}") for finding in findings]
 
 
-def _own_role(answer: Answer) -> Finding:
+def _check_leadership(answer: Answer) -> Finding:
     if not answer.HasField("standby"):
-        return Finding(Step.ROLE, Outcome.OK, "it is the leader")
+        return Finding(Step.ROLE, Outcome.OK, "the replica is the leader")
     if leader := answer.standby.leader_address:
-        return Finding(Step.ROLE, Outcome.OK, f"it is a standby; the leader is {leader}")
-    cure = "repeat in some seconds; if it stays so, the replica does not reach its log: read its log lines"
-    return Finding(Step.ROLE, Outcome.FAILED, "it is not the leader, and knows none", cure)
+        return Finding(Step.ROLE, Outcome.OK, f"the replica is a standby; the leader is {leader}")
+    remedy = (
+        "retry in a few seconds; if this persists, check the replica's logs for errors connecting to the "
+        "event log"
+    )
+    return Finding(
+        Step.ROLE, Outcome.FAILED, "the replica is a standby, and no leader is known", remedy
+    )
 
 
-def _ask_replica(found: Examination, address: str, tls: ClientTls | None, timeout_s: float) -> None:
+def _fetch_replica_status(
+    diagnosis: ReplicaDiagnosis, address: str, tls: ClientTls | None, timeout_s: float
+) -> None:
     opening = Dialer(is_blocking=True, environment={}).open([address], tls, timeout_s)
     with contextlib.suppress(grpc.RpcError), run_blocking(opening).channel as channel:
         stub: Any = controller_pb2_grpc.ControllerServiceStub(channel)
-        found.status = stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=timeout_s)
-        found.peers = stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=timeout_s)
+        diagnosis.status = stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=timeout_s)
+        diagnosis.peers = stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=timeout_s)
 
 
 def _test_parent(
-    parent: ParentSection, loaded: Loaded, found: Examination, service: Service, timeout_s: float
+    parent: ParentSection,
+    startup: StartupCheckResult,
+    diagnosis: ReplicaDiagnosis,
+    service: Service,
+    timeout_s: float,
 ) -> list[Finding]:
-    peers = found.peers.peers if found.peers else ()
-    link = next((each for each in peers if each.role == controller_pb2.PEER_ROLE_PARENT), None)
-    # The leader has also learned addresses. It names that of its link, or else all.
-    dialled = link.address.split(",") if link and link.address else []
-    addresses = dict.fromkeys((*parent.addresses, *dialled))
-    cure = f"let this controller join at {parent.controller}, or correct [parent]"
+    peers = diagnosis.peers.peers if diagnosis.peers else ()
+    link = next((peer for peer in peers if peer.role == controller_pb2.PEER_ROLE_PARENT), None)
+    # Include addresses that the leader has discovered. It reports the connected address, or all if disconnected.
+    discovered_addresses = link.address.split(",") if link and link.address else []
+    addresses = dict.fromkeys((*parent.addresses, *discovered_addresses))
+    remedy = f"join this controller to {parent.controller}, or correct [parent]"
     destination = Destination(
         name="parent",
         setting="parent.addresses",
         addresses=tuple(addresses),
-        tls=loaded.tls(levels_up=1),
-        renewal=_RENEWAL,
+        tls=startup.tls(levels_up=1),
+        renewal=_RENEWAL_HINT,
         unknown_ca=(
-            f"keep this host's data and certificates. If {parent.controller} was restored from a backup, "
-            "`souverixctl get attention --kind child-unknown` there shows how to admit this controller again"
+            f"keep this host's data and certificates. If {parent.controller} was restored "
+            "from a backup, run `souverixctl get attention --kind child-unknown` against "
+            "it to see how to readmit this controller"
         ),
-        check_role=partial(link_role, cure=cure),
+        check_role=partial(link_role, cure=remedy),
     )
     findings = [*walk(destination, service.environment, timeout_s), _link_finding(link)]
     failure = first_failure(findings)
-    is_away = failure is not None and (failure.is_of_network or failure is findings[-1])
-    if is_away and loaded.strategy.mode in _OCCASIONAL:
-        message = "by its sync mode, this domain need not have a link now"
+    is_unreachable = failure is not None and (failure.is_of_network or failure is findings[-1])
+    if is_unreachable and startup.strategy.mode in _INTERMITTENT_MODES:
+        message = "this domain's sync mode does not require a permanent link"
         return [
             *as_warnings(findings[:-1]),
             Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link"),
@@ -184,11 +208,13 @@ def _test_parent(
 
 def _link_finding(link: controller_pb2.Peer | None) -> Finding:
     if link is None:
-        message = "only a running leader has a link to the parent"
+        message = "only a running leader connects to the parent"
         return Finding(Step.SERVICE, Outcome.UNTESTED, message, subject="link")
     if link.state == controller_pb2.PEER_STATE_DISCONNECTED:
-        message = f"not linked to {link.controller}: {link.last_error or 'no answer yet'}"
-        cure = "it tries again by itself; restart it if its settings have changed since its start"
-        return Finding(Step.SERVICE, Outcome.FAILED, message, cure, "link")
+        message = f"not connected to {link.controller}: {link.last_error or 'no response yet'}"
+        remedy = (
+            "the controller retries automatically; restart it if you have changed its configuration"
+        )
+        return Finding(Step.SERVICE, Outcome.FAILED, message, remedy, "link")
     message = f"the link to {link.controller} is {enum_field_name(link, 'state')}"
     return Finding(Step.SERVICE, Outcome.OK, message, subject="link")

@@ -1,1 +1,1 @@
-"""Exceptions that are reported to clients, and the gRPC status of each."""
+"""Client-facing exceptions and their gRPC status codes."""

@@ -10,20 +10,21 @@ import grpc
 from controller.eventlog.errors import LogError
 from federation.errors import FederationError
 
-#: Reason of a write that may or may not have been committed.
+#: The error reason for a write that may or may not have been committed.
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 
 
 class AccessDenied(FederationError):
-    """The caller has no role that allows this call in this domain. It needs a role, or must ask for less."""
+    """The caller does not have the role that the request requires in the affected domain."""
 
     reason = "ACCESS_DENIED"
-    #: The domain in which the role is missing, if the caller must not learn it. The refusal is audited there.
+    #: The domain in which the role is missing, if it must be hidden from the caller. The denial is audited in that
+    #: domain.
     hidden_domain = ""
 
 
-class DataKept(AccessDenied):
-    """A data policy forbids this data to leave its domain. The caller must ask from within the domain."""
+class DataRestricted(AccessDenied):
+    """A data policy prevents the data from leaving its domain, so it can only be requested from within that domain."""
 
     reason = "DATA_RESTRICTED"
 
@@ -47,35 +48,35 @@ class ServiceError(Exception):
 
 
 class ContentNotCopied(ServiceError):
-    """A blob or a payload is not at this replica, and may be at another one."""
+    """This replica does not have a blob or payload, but another replica might."""
 
-    def __init__(self, digest: str, why: str) -> None:
+    def __init__(self, digest: str, cause: str) -> None:
         super().__init__(
             grpc.StatusCode.UNAVAILABLE,
             "CONTENT_NOT_COPIED",
-            f"it is not known whether {digest} exists: {why}",
+            f"cannot determine whether {digest} exists: {cause}",
             {"digest": digest},
             retry_after_ms=1000,
         )
 
 
 class NoRoute(ServiceError):
-    """No link leads towards the controller that must make the write. The write was not sent and not carried out."""
+    """There is no route to the controller that must perform the write. The write was neither delivered nor applied."""
 
-    def __init__(self, master: str, unroutable_at: str) -> None:
+    def __init__(self, master_of_record: str, unroutable_at: str) -> None:
         super().__init__(
             grpc.StatusCode.UNAVAILABLE,
             "LINK_DOWN",
-            f"{master} must make this write, and no link leads from {unroutable_at} towards it now; nothing was "
-            "changed",
-            {"master_of_record": master, "unroutable_at": unroutable_at},
+            f"cannot forward the write to {master_of_record}: there is currently no route from {unroutable_at}; "
+            "nothing was changed",
+            {"master_of_record": master_of_record, "unroutable_at": unroutable_at},
             retry_after_ms=1000,
         )
         self.unroutable_at = unroutable_at
 
 
 class ForwardedStatus(Exception):
-    """The status that another controller returned for a forwarded write. It is passed on unchanged."""
+    """Another controller's error status for a forwarded write, which is returned to the client unchanged."""
 
     def __init__(self, code: int, message: str, details: bytes) -> None:
         super().__init__(message)
@@ -85,37 +86,37 @@ class ForwardedStatus(Exception):
 
 
 class JournalError(Exception):
-    """Base class of the journal's errors."""
+    """Base class for journal errors."""
 
 
 class JournalClosed(JournalError):
-    """This replica is not the leader, or no longer. The caller must ask the leader."""
+    """This replica is not the leader. The caller must retry on the leader."""
 
-    #: Where the leader listens, or "" if unknown.
+    #: The leader's address, or "" if unknown.
     leader_address = ""
 
 
 class JournalOverloaded(JournalError):
-    """Too many writes are waiting. The caller must slow down and retry."""
+    """Too many writes are queued. The caller must back off and retry."""
 
 
 class WriteOutcomeUnknown(JournalError):
-    """The commit may or may not have been made. The caller should repeat the request with the same request_id."""
+    """The write may or may not have been committed. The caller should retry with the same request_id."""
 
 
 @contextmanager
 def partial_write(subject: str) -> Iterator[None]:
     """Marks a block in which part of a request, described by `subject`, may already have taken effect.
 
-    Journal and log errors tell a client that nothing was changed. In this block, they become `WriteOutcomeUnknown`.
+    Journal and log errors normally imply that nothing was changed, so the block converts them to `WriteOutcomeUnknown`.
     """
     try:
         yield
     except (JournalError, LogError) as error:
         raise WriteOutcomeUnknown(
-            f"{subject} may have taken effect, fully or in part; one of its steps failed: {error}"
+            f"{subject} failed midway and may have been partially or fully applied: {error}"
         ) from error
 
 
 class SlowWatcher(Exception):
-    """The watcher was too slow, and must resume or list again."""
+    """The watcher fell too far behind and must resume the watch or relist."""

@@ -1,6 +1,7 @@
-"""Maps exceptions to gRPC status; no other module does.
+"""The single place where exceptions are mapped to gRPC statuses.
 
-Every status carries `ErrorInfo` with reason, domain and metadata. Retryable ones also carry `RetryInfo` (AIP-193).
+Every status carries an `ErrorInfo` with a reason, domain and metadata. Retryable statuses also carry a `RetryInfo`
+(AIP-193).
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from souverix.formats.bundle.errors import BundleRefused
 from souverix.payloads.errors import PayloadError
 from souverix.trust.errors import KeyUnavailable
 
-#: `ErrorInfo.domain` of all errors of this project.
+#: The `ErrorInfo.domain` of every Souverix error.
 ERROR_DOMAIN = "souverix.controller"
 
 #: Default delay before a retry, in milliseconds: long enough for a lease renewal or a burst of writes.
 DEFAULT_RETRY_MS = 500
 
-#: Delay before a PKCS#11 token is asked again, in milliseconds. It takes seconds to come back, at best.
+#: Retry delay when a PKCS#11 token is unavailable. A token needs at least a few seconds to recover.
 KEY_RETRY_MS = 2000
 
-#: Bounds of a status message and of one metadata value. Both may quote what the caller sent. Both travel in trailers,
-#: which gRPC limits to 8 KiB in total, and the message is in there twice.
+#: Length limits for the status message and each metadata value, both of which may quote caller input. They are sent in
+#: trailers, which gRPC limits to 8 KiB in total and which contain the message twice.
 MAX_MESSAGE_CHARACTERS = 1024
 MAX_METADATA_CHARACTERS = 256
 
@@ -50,7 +51,7 @@ MAX_METADATA_CHARACTERS = 256
 Code = grpc.StatusCode
 
 
-_CORE: tuple[tuple[type[core.FederationError], grpc.StatusCode], ...] = (
+_CORE_ERROR_CODES: tuple[tuple[type[core.FederationError], grpc.StatusCode], ...] = (
     (AccessDenied, Code.PERMISSION_DENIED),
     (CertificateRequestRejected, Code.INVALID_ARGUMENT),
     (EnrollmentRejected, Code.PERMISSION_DENIED),
@@ -67,52 +68,64 @@ _CORE: tuple[tuple[type[core.FederationError], grpc.StatusCode], ...] = (
 )
 
 
-def status_of(error: BaseException) -> status_pb2.Status:
-    """Returns the gRPC status of an exception. Unknown ones become INTERNAL, without their text: it may be secret."""
+def error_to_status(error: BaseException) -> status_pb2.Status:
+    """Converts an exception to a gRPC status.
+
+    Unexpected exceptions become INTERNAL. Their message is omitted because it may contain secrets.
+    """
     if isinstance(error, ForwardedStatus):
-        return _forwarded(error)
+        return _decode_forwarded_status(error)
     if isinstance(error, ServiceError):
-        return _status(error.code, error.reason, str(error), error.metadata, error.retry_after_ms)
+        return _build_status(
+            error.code, error.reason, str(error), error.metadata, error.retry_after_ms
+        )
     if isinstance(error, core.FederationError):
-        code = next(code for kind, code in _CORE if isinstance(error, kind))
-        return _status(code, error.reason, str(error), error.metadata)
+        code = next(code for kind, code in _CORE_ERROR_CODES if isinstance(error, kind))
+        return _build_status(code, error.reason, str(error), error.metadata)
     if isinstance(error, JournalClosed):
-        message_with_advice = f"{error}; ask the other addresses of this controller, or retry"
+        message_with_advice = f"{error}; retry, or connect to another replica of this controller"
         hint = {"leader_address": error.leader_address} if error.leader_address else {}
-        return _status(Code.UNAVAILABLE, "NOT_LEADER", message_with_advice, hint, DEFAULT_RETRY_MS)
+        return _build_status(
+            Code.UNAVAILABLE, "NOT_LEADER", message_with_advice, hint, DEFAULT_RETRY_MS
+        )
     if isinstance(error, JournalOverloaded):
-        return _status(Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS)
+        return _build_status(
+            Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS
+        )
     if isinstance(error, WriteOutcomeUnknown):
-        return _status(Code.UNAVAILABLE, OUTCOME_UNKNOWN, str(error), {}, DEFAULT_RETRY_MS)
+        return _build_status(Code.UNAVAILABLE, OUTCOME_UNKNOWN, str(error), {}, DEFAULT_RETRY_MS)
     if isinstance(error, BundleRefused):
-        return _status(
-            Code.INVALID_ARGUMENT, error.reason.value, f"the bundle is refused: {error}", {}
+        return _build_status(
+            Code.INVALID_ARGUMENT, error.reason.value, f"bundle rejected: {error}", {}
         )
     if isinstance(error, PayloadError):
         retry_ms = DEFAULT_RETRY_MS if error.code is Code.UNAVAILABLE else None
-        return _status(error.code, error.reason, str(error), {}, retry_ms)
+        return _build_status(error.code, error.reason, str(error), {}, retry_ms)
     if isinstance(error, KeyUnavailable):
-        message = f"no certificate can be issued now ({error}); nothing was changed, retry later"
-        return _status(Code.UNAVAILABLE, "CA_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
+        message = (
+            f"cannot issue a certificate because the CA key is unavailable ({error}); nothing was "
+            "changed, retry later"
+        )
+        return _build_status(Code.UNAVAILABLE, "CA_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
     if isinstance(error, SlowWatcher):
-        return _status(Code.RESOURCE_EXHAUSTED, "SLOW_WATCHER", str(error), {})
+        return _build_status(Code.RESOURCE_EXHAUSTED, "SLOW_WATCHER", str(error), {})
     if isinstance(error, CommitTooLarge):
-        return _status(Code.INVALID_ARGUMENT, "TOO_LARGE", str(error), {})
+        return _build_status(Code.INVALID_ARGUMENT, "TOO_LARGE", str(error), {})
     if isinstance(error, LogCorrupt):
-        return _status(Code.INTERNAL, "CORRUPT_LOG", str(error), {})
+        return _build_status(Code.INTERNAL, "CORRUPT_LOG", str(error), {})
     if isinstance(error, LogError):
-        message = f"the event log cannot be written now ({error}); nothing was changed, retry later"
-        return _status(Code.UNAVAILABLE, "LOG_UNAVAILABLE", message, {}, DEFAULT_RETRY_MS)
-    message = f"the controller failed on this request ({type(error).__name__}); its log says more"
-    return _status(Code.INTERNAL, "INTERNAL", message, {})
+        message = f"the event log is unavailable ({error}); nothing was changed, retry later"
+        return _build_status(Code.UNAVAILABLE, "LOG_UNAVAILABLE", message, {}, DEFAULT_RETRY_MS)
+    message = f"internal error ({type(error).__name__}); see the controller's logs for details"
+    return _build_status(Code.INTERNAL, "INTERNAL", message, {})
 
 
 async def abort(context: grpc.aio.ServicerContext[Any, Any], error: BaseException) -> None:
-    """Ends a call with the status of an exception."""
-    await context.abort_with_status(rpc_status.to_status(status_of(error)))
+    """Aborts an RPC with the status that corresponds to `error`."""
+    await context.abort_with_status(rpc_status.to_status(error_to_status(error)))
 
 
-def _status(
+def _build_status(
     code: grpc.StatusCode,
     reason: str,
     message: str,
@@ -135,7 +148,7 @@ def _status(
     return status_pb2.Status(code=code.value[0], message=message, details=details)
 
 
-def _forwarded(error: ForwardedStatus) -> status_pb2.Status:
+def _decode_forwarded_status(error: ForwardedStatus) -> status_pb2.Status:
     if error.details:
         return status_pb2.Status.FromString(error.details)
     return status_pb2.Status(code=error.code, message=error.message)

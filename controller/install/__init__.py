@@ -1,1 +1,1 @@
-"""Puts a new controller on its host: the commands `dev`, `init`, `join` and `issue-user`."""
+"""Controller installation commands: `dev`, `init`, `join`, `restore` and `issue-user`."""

@@ -39,10 +39,10 @@ DOMAIN, NODE, HOST = "dev", "local", "127.0.0.1"
 START_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.1
 
-#: How much of a failed program's log the error message quotes.
+#: Number of log lines from a failed process to include in the error message.
 LOG_TAIL_LINES = 10
 
-_READY = """\
+_READY_BANNER = """\
 Souverix is running in dev mode. Do not use it in production.
 
   API:      {address} (plaintext; every user of this host has full access)
@@ -94,15 +94,15 @@ async def _run_until_signal(address: str) -> None:
 
 
 async def _run(directory: Path, address: str) -> None:
-    """Runs the programs until cancelled. Raises `click.ClickException` if the controller or the node fails."""
+    """Runs the child processes until cancelled. Raises `click.ClickException` if the controller or node fails."""
     run_node = _find_program("souverix-node", "souverix.node")
     run_ctl = _find_program("souverixctl", "souverix.cli")
     run_controller = _find_program("souverix-controller", "controller")
-    _write_settings(directory, address)
+    _write_configs(directory, address)
     async with contextlib.AsyncExitStack() as stack:
 
-        async def start(name: str, *command: str) -> _Child:
-            return await stack.enter_async_context(_running(name, command, directory))
+        async def start(name: str, *command: str) -> _ChildProcess:
+            return await stack.enter_async_context(_run_process(name, command, directory))
 
         controller = await start("controller", *run_controller, "run", "--config=controller.toml")
         console = await start("console", *run_ctl, "console", f"--server={address}")
@@ -114,7 +114,7 @@ async def _run(directory: Path, address: str) -> None:
         )
         variables = " ".join(sorted(filter(_is_client_variable, os.environ)))
         click.echo(
-            _READY.format(
+            _READY_BANNER.format(
                 address=address,
                 console=await _console_status(console),
                 node=NODE,
@@ -126,7 +126,7 @@ async def _run(directory: Path, address: str) -> None:
         await first_done(controller.fail_on_exit(), node.fail_on_exit())
 
 
-async def _console_status(console: _Child) -> str:
+async def _console_status(console: _ChildProcess) -> str:
     """Returns the console's URL, or its explanation of why it did not start."""
     url = await console.first_line()
     return url or console.log_tail().removeprefix("error: ").replace("\n", "; ")
@@ -138,7 +138,7 @@ def _find_program(name: str, package: str) -> list[str]:
         return [sys.executable, "-P", "-m", f"{package}.main"]
     if path := shutil.which(name):
         return [os.path.abspath(path)]
-    raise click.ClickException(f"dev mode needs {name}. Install the package of that name.")
+    raise click.ClickException(f"dev mode requires {name}. Install the {name} package.")
 
 
 def _is_client_variable(name: str) -> bool:
@@ -146,7 +146,7 @@ def _is_client_variable(name: str) -> bool:
     return name.startswith("SOUVERIX_")
 
 
-def _write_settings(directory: Path, address: str) -> None:
+def _write_configs(directory: Path, address: str) -> None:
     root, signer, controller_id = (
         Ed25519Signer.generate(),
         Ed25519Signer.generate(),
@@ -178,7 +178,7 @@ def _write_settings(directory: Path, address: str) -> None:
 
 
 async def _wait_for_nodes(address: str, count: int) -> None:
-    """Waits until the controller answers, and has `count` connected nodes."""
+    """Waits until the controller responds and has at least `count` connected nodes."""
     request = node_pb2.ListNodesRequest(domain=DOMAIN, filter="mode = LIVE")
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
@@ -197,7 +197,7 @@ async def _wait_for_nodes(address: str, count: int) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Child:
+class _ChildProcess:
     name: str
     process: asyncio.subprocess.Process
     log_path: Path
@@ -209,7 +209,7 @@ class _Child:
         )
 
     async def first_line(self) -> str:
-        """Returns the first line of standard output, or an empty string if the program exits without one."""
+        """Returns the first line of standard output, or an empty string if the process exits without any output."""
         assert self.process.stdout is not None  # noqa: S101 it is a pipe
         return (await self.process.stdout.readline()).decode().strip()
 
@@ -218,8 +218,10 @@ class _Child:
 
 
 @contextlib.asynccontextmanager
-async def _running(name: str, command: tuple[str, ...], directory: Path) -> AsyncIterator[_Child]:
-    """Runs a program during the block, and then kills it: its data is about to be deleted."""
+async def _run_process(
+    name: str, command: tuple[str, ...], directory: Path
+) -> AsyncIterator[_ChildProcess]:
+    """Runs a process for the duration of the block. No graceful shutdown is needed, because its data is temporary."""
     log_path = directory / f"{name}.log"
     with log_path.open("wb") as log:
         process = await asyncio.create_subprocess_exec(
@@ -232,7 +234,7 @@ async def _running(name: str, command: tuple[str, ...], directory: Path) -> Asyn
             start_new_session=True,  # Ctrl-C must reach only the parent.
         )
     try:
-        yield _Child(name, process, log_path)
+        yield _ChildProcess(name, process, log_path)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

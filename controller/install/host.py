@@ -1,9 +1,10 @@
-"""The files and the service of a new controller on this host.
+"""Installs a new controller's files and systemd service on this host.
 
-The settings file is written last. Until it exists, an installation can be repeated; afterwards nothing is overwritten.
+The configuration file is written last. Until it exists, the installation can be retried; once it exists, nothing is
+overwritten.
 
-The service's user owns `data_dir` and the directory above, and can put links there. So root works in them only with
-that user's rights.
+The service user owns `data_dir` and its parent and could plant symlinks in them, so root drops to that user's
+permissions before working in those directories.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from controller.config.named_files import KEY_DIRECTORY, ReferencedFile
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.install.log_options import LogOptions, log_options
-from controller.pki.domain_keys import new_seed, seed_entry_of
+from controller.pki.domain_keys import new_seed, seed_entry_name
 from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
@@ -54,27 +55,27 @@ from souverix.trust.files import read_roots, write_file
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, to_pem
 
-#: The user of the service, as the packages create it.
+#: The service user, which the packages create.
 SERVICE_USER = "souverix"
 
-#: The directory that the unit lets the service write.
+#: The directory that the systemd unit makes writable for the service.
 DATA_ROOT = Path("/var/lib/souverix")
 
-#: Exists while the service of Debian's etcd-server package is enabled.
+#: This path exists if the service from Debian's etcd-server package is enabled.
 DEBIAN_ETCD_SERVICE = Path("/etc/systemd/system/multi-user.target.wants/etcd.service")
 
-#: The units of the packages take settings and variables from such files. That of the agent runs as root.
+#: Suffixes of the configuration and environment files that the packaged units read. The agent's unit runs as root.
 _READ_BY_UNITS = (".toml", ".env")
 
 _TOKEN_DIGEST_FILE = "join-token.sha256"  # noqa: S105 a file name
 
-#: Pause between two questions while a command waits, in seconds.
-PAUSE_S = 0.5
+#: Polling interval while a command waits.
+POLL_INTERVAL_S = 0.5
 
-#: gRPC also listens on all IPv6 addresses for it.
+#: With this wildcard, gRPC also listens on all IPv6 addresses.
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener demands TLS
 
-_SETTINGS = """\
+_CONFIG_TEMPLATE = """\
 # The controller of {domain}. All settings: /usr/share/doc/souverix-controller/reference/settings.md
 [controller]
 id = {id}
@@ -106,9 +107,11 @@ encrypt_to = {backup_key}
 """
 
 
-def _checked_host(_context: object, _option: object, host: str) -> str:
+def _validate_host(_context: object, _option: object, host: str) -> str:
     if not is_host(host):
-        raise click.BadParameter(f"{host!r} is no DNS name or IP address that others can dial")
+        raise click.BadParameter(
+            f"{host!r} is not a DNS name or IP address that other hosts can connect to"
+        )
     return host
 
 
@@ -116,37 +119,46 @@ def _checked_host(_context: object, _option: object, host: str) -> str:
 _DIRECTORY = click.Path(path_type=Path, file_okay=False, readable=False, resolve_path=True)
 _PORT = click.IntRange(1, 65535)
 
-#: The options of `Installation`.
+#: The command-line options that populate `Installation`.
 installation_options = combined(
     option(
         "--host HOST",
-        "DNS name or IP address by which others reach this host.",
+        "DNS name or IP address that clients use to reach this host.",
         required=True,
-        callback=_checked_host,
+        callback=_validate_host,
     ),
-    option("--port PORT", "For agents, people and controllers.", type=_PORT, default=7443),
-    option("--enrollment-port PORT", "For those who come with a token.", type=_PORT, default=7444),
     option(
-        "--config-dir DIR", "For the settings.", type=_DIRECTORY, default=str(SETTINGS_DIRECTORY)
+        "--port PORT", "Port for agents, users and other controllers.", type=_PORT, default=7443
+    ),
+    option(
+        "--enrollment-port PORT", "Port for enrollment with a join token.", type=_PORT, default=7444
+    ),
+    option(
+        "--config-dir DIR",
+        "Directory for the configuration file.",
+        type=_DIRECTORY,
+        default=str(SETTINGS_DIRECTORY),
     ),
     option(
         "--data-root DIR",
-        "For log and keys, which get a directory with the domain's id in it.",
+        "Base directory for the event log and keys, which are stored in a subdirectory named after "
+        "the domain.",
         type=_DIRECTORY,
         default=str(DATA_ROOT),
     ),
     option(
         "--backup-dir DIR",
-        "For backups. The unit must name another one in ReadWritePaths=, as it must another --data-root.",
+        "Directory for backups. If you change this or --data-root, add the path to ReadWritePaths= "
+        "in the systemd unit.",
         type=_DIRECTORY,
         default="/var/backups/souverix",
     ),
     log_options,
-    new_key_option("--ca-key", "the key of the domain's authority", for_service=True),
+    new_key_option("--ca-key", "the domain's CA key", for_service=True),
     option("--no-start", "Do not start the service."),
     option(
         "--wait SECONDS",
-        "How long to wait for an answer.",
+        "How long to wait for a controller to respond.",
         "wait_s",
         type=click.FloatRange(min=0),
         default=120.0,
@@ -156,7 +168,7 @@ installation_options = combined(
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """One controller on this host. Its methods raise the errors that `reported` turns into messages."""
+    """The installation of one controller on this host. Call its methods inside `report_errors`."""
 
     domain: str
     host: str
@@ -172,28 +184,30 @@ class Installation:
 
     @classmethod
     def from_options(cls, domain: str, **options: Any) -> Self:
-        """Returns the installation of `domain` that the values of `installation_options` describe."""
+        """Creates the installation for `domain` from the parsed `installation_options`."""
         log = LogOptions(**{field.name: options.pop(field.name) for field in fields(LogOptions)})
         return cls(domain, log=log, **options)
 
     @property
     def settings_file(self) -> Path:
-        """The file that the unit of this controller reads."""
+        """The configuration file that the controller's systemd unit reads."""
         return self.config_dir / f"{self.domain}.toml"
 
     @property
     def data_dir(self) -> Path:
-        """The directory of log and keys."""
+        """The directory that contains the event log and keys."""
         return self.data_root / self.domain
 
     @property
     def unfinished(self) -> Path:
-        """The directory for what is needed only until the settings are written. It marks `data_dir` as unused."""
+        """The directory for temporary installation files. Its presence marks `data_dir` as not yet in use."""
         return self.data_dir / "unfinished"
 
     def earlier_settings(self) -> ControllerConfig | None:
-        """Returns the settings, if there are any. Raises `click.ClickException` if they have outlived their data, as
-        they do when the package is purged.
+        """Loads the existing configuration file, if there is one.
+
+        Raises:
+            click.ClickException: If its data directory no longer exists, as happens when the package is purged.
         """
         if not self.settings_file.exists():
             return None
@@ -201,8 +215,9 @@ class Installation:
         check_data_format(config.controller.data_dir)
         if not Path(config.controller.data_dir).exists():
             raise click.ClickException(
-                f"{self.settings_file} is left from a controller whose data is gone: {config.controller.data_dir} "
-                "does not exist. Move the file away, and repeat this command; nothing was changed"
+                f"{self.settings_file} is left over from a previous installation: its data directory "
+                f"{config.controller.data_dir} does not exist. Move the file elsewhere and rerun this "
+                "command; nothing was changed"
             )
         return config
 
@@ -212,17 +227,22 @@ class Installation:
         Call it before creating keys or using a token.
         """
         self.check_host()
-        with as_service():
+        with as_service_user():
             self.check_log_files()
             return self.log.checked_settings(self.domain)
 
     def check_log_files(self) -> None:
-        """Raises `LogRefused` if systemd will run the controller, and hide a file that its log needs."""
+        """Raises `LogRefused` if the controller will run in a systemd sandbox that hides a file needed for etcd."""
         if is_service(self.settings_file):
             self.log.check_visible_to_unit()
 
     def check_host(self) -> None:
-        """Raises `click.UsageError` for equal ports, and `click.ClickException` for an unwritable or used directory."""
+        """Checks the ports and directories.
+
+        Raises:
+            click.UsageError: If the two ports are the same.
+            click.ClickException: If a directory is not writable or already belongs to a controller.
+        """
         if self.port == self.enrollment_port:
             raise click.UsageError("--port and --enrollment-port must differ")
         for directory in (self.config_dir, self.data_dir, self.backup_dir):
@@ -233,62 +253,62 @@ class Installation:
                     "`souverix-controller dev`."
                 )
         if self.settings_file.exists():
-            raise click.ClickException(f"{self.settings_file} exists already; nothing was changed")
+            raise click.ClickException(f"{self.settings_file} already exists; nothing was changed")
         has_run = (self.data_dir / WITNESS_FILE).exists()
         if has_run or (any(self.data_dir.glob("*")) and not self.unfinished.exists()):
             raise click.ClickException(
-                f"{self.data_dir} has the data of a controller; nothing was changed"
+                f"{self.data_dir} already contains controller data; nothing was changed"
             )
 
     def begin(self) -> None:
-        """Creates the directories, which `check_host` must have accepted."""
+        """Creates the directories. Call `check_host` first."""
         for directory in (self.config_dir, self.data_root, self.backup_dir.parent):
             make_public_directory(directory)
         for directory in (self.data_dir, self.backup_dir):
-            make_for_service(directory, service_user_id())
-        with as_service():
+            make_service_directory(directory, service_user_id())
+        with as_service_user():
             self.unfinished.mkdir(mode=0o700, exist_ok=True)
 
     def record_token(self, token: Token) -> None:
-        """Stores a digest of the join token, by which `was_joined_with` recognizes a repeated command."""
-        with as_service():
-            write_file(self.data_dir / _TOKEN_DIGEST_FILE, _digest_of(token), private=True)
+        """Stores the join token's digest, so that `was_joined_with` can recognize a rerun of the same command."""
+        with as_service_user():
+            write_file(self.data_dir / _TOKEN_DIGEST_FILE, _token_digest(token), private=True)
 
     def was_joined_with(self, token: Token) -> bool:
-        """Tells whether this host was installed with `token`."""
+        """Returns whether this host was installed with `token`."""
         file = self.data_dir / _TOKEN_DIGEST_FILE
-        with as_service():
-            return file.exists() and file.read_bytes() == _digest_of(token)
+        with as_service_user():
+            return file.exists() and file.read_bytes() == _token_digest(token)
 
     def key_in_pkcs11(self) -> TlsKey | None:
-        """Returns the authority's key, as the service will reach it. None if it shall be in a file."""
+        """Opens or creates the CA key in its PKCS#11 token as the service user. Returns None without `--ca-key`."""
         if self.ca_key is None:
             return None
-        with as_service():
+        with as_service_user():
             return ensure_authority_key(self.ca_key)
 
     def write_keys(
         self, signer: Ed25519Signer, authority: Authority, roots: Sequence[x509.Certificate]
     ) -> None:
-        """Stores the keys, with a certificate for this replica."""
-        with as_service():
+        """Creates the key store with the signing key, the CA, the trusted roots and a new replica certificate."""
+        with as_service_user():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
-            seed_entry = seed_entry_of(controller_id_of(self.domain))
+            seed_entry = seed_entry_name(controller_id_of(self.domain))
             store.begin(signer, {AUTHORITY: authority_pem(authority), seed_entry: new_seed()})
             self.write_certificate(store, authority, controller_id_of(self.domain))
             store.write_roots(roots)
 
     def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
-        """Issues and stores the certificate of this replica. `name` is the id of its controller."""
+        """Issues and stores this replica's certificate. `name` is the controller ID."""
         key = new_tls_key()
-        # Others ask for the name of the domain. No authority may name the host's own DNS name.
+        # Clients verify the domain's server name. The CA is not permitted to issue for the host's own DNS name.
         servers = ServerNames(ip=[self.host] if is_ip_address(self.host) else [])
         leaf = authority.issue(key.public_key(), Kind.CONTROLLER, name, utc_now(), servers=servers)
         store.write_identity(to_pem(key), (leaf, *authority.intermediates))
 
     def write_public_file(self, name: str, content: bytes) -> str:
-        """Writes a file beside the settings, and returns its path."""
+        """Writes a world-readable file to the configuration directory and returns its path."""
         path = self.config_dir / f"{self.domain}-{name}"
         write_file(path, content, private=False)
         path.chmod(0o644)
@@ -297,7 +317,7 @@ class Installation:
     def write_settings(
         self, backup_key: str, log: Mapping[str, Any], sections: Mapping[str, Mapping[str, Any]]
     ) -> None:
-        """Writes the settings that every controller has, and further sections. Call it when all else is written."""
+        """Writes the configuration file from the template plus `sections`. This must be the last file written."""
         values = {
             "id": controller_id_of(self.domain),
             "quoted_domain": self.domain,
@@ -308,141 +328,159 @@ class Installation:
             "backup_dir": self.backup_dir,
             "backup_key": backup_key,
         }
-        authority = f"key = {_toml(self.ca_key)}\n" if self.ca_key else ""
-        text = _SETTINGS.format(
+        ca_settings = f"key = {_format_toml_value(self.ca_key)}\n" if self.ca_key else ""
+        text = _CONFIG_TEMPLATE.format(
             domain=self.domain,
-            authority=authority,
-            log=_toml_lines(log),
-            **{n: _toml(v) for n, v in values.items()},
+            authority=ca_settings,
+            log=_format_toml_lines(log),
+            **{name: _format_toml_value(value) for name, value in values.items()},
         )
         for section, settings in sections.items():
-            if lines := _toml_lines(settings):
+            if lines := _format_toml_lines(settings):
                 text += f"\n[{section}]\n{lines}"
         self.load_draft(text)
         write_file(self.settings_file, text.encode(), private=True, replace=False)
 
     def load_draft(self, text: str) -> ControllerConfig:
-        """Returns settings as the service would load them."""
+        """Validates the configuration `text` by loading it as the service user, and returns the result."""
         draft = self.unfinished / self.settings_file.name
-        with as_service():
+        with as_service_user():
             write_file(draft, text.encode(), private=True)
             return load_config(draft)
 
     def finish(self) -> None:
-        """Lets the service read its settings, and removes what is not needed any more, unless that was done before."""
+        """Makes the configuration file readable by the service and removes temporary files. Idempotent."""
         if not self.unfinished.exists():
             return
-        # Not for all users: the settings that a replica gets may have secret URLs.
-        let_service_read(self.settings_file, service_user_id())
-        with as_service():
+        # Not world-readable, because a configuration copied from another replica may contain secret URLs.
+        grant_service_read_access(self.settings_file, service_user_id())
+        with as_service_user():
             shutil.rmtree(self.unfinished)
 
     def start(self) -> bool:
-        """Starts the service, and waits until it answers. Returns False if the operator must start the controller.
+        """Starts the service and waits for it to respond. Returns False if the operator must start it manually.
 
-        Raises `click.ClickException` if it does not answer.
+        Raises `click.ClickException` if the service does not respond.
         """
         self._explain_log()
         unit = f"souverix-controller@{self.domain}"
         if self.no_start or not start_service(unit, self.settings_file):
-            say(f"start it with: souverix-controller run --config {self.settings_file}")
+            print_status(
+                f"start the controller with: souverix-controller run --config {self.settings_file}"
+            )
             return False
         try:
             asyncio.run(self._wait_until_it_answers())
         except JoinUnavailable as error:
             raise click.ClickException(
-                f"{unit} is started, but does not answer ({error}); see journalctl --unit {unit}"
+                f"{unit} was started but is not responding ({error}); see journalctl --unit {unit}"
             ) from error
-        say(f"{unit} runs")
+        print_status(f"{unit} is running")
         return True
 
     def _explain_log(self) -> None:
         log = load_config(self.settings_file).log
         if log.is_supervised_etcd:
-            say(f"the event log is stored in etcd: the controller supervises {log.etcd_binary}")
+            print_status(
+                f"the event log is stored in etcd: the controller supervises {log.etcd_binary}"
+            )
         if not log.endpoints and DEBIAN_ETCD_SERVICE.exists():
-            say(
+            print_status(
                 "this controller does not use the system's etcd.service. If nothing else does, disable it with: "
                 "systemctl disable --now etcd"
             )
 
     async def _wait_until_it_answers(self) -> None:
-        async def ask_nothing(*_: object) -> None:
-            """The listener has proved its identity by now."""
+        async def do_nothing(*_: object) -> None:
+            """Does nothing. Connecting has already verified the listener's identity."""
 
         address = self.bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
         pinned = Pinned(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
         deadline_s = time.monotonic() + self.wait_s
         while True:
             try:
-                return await ask_controller([address], self.domain, pinned, ask_nothing)
+                return await ask_controller([address], self.domain, pinned, do_nothing)
             except JoinUnavailable:
                 if time.monotonic() > deadline_s:
                     raise
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def bound(self, port: int) -> str:
-        """Returns the address that a listener with this port binds."""
-        # A host's own name often resolves to loopback there, and behind NAT it does not have the address that others
-        # dial.
+        """Returns the bind address for a listener on `port`."""
+        # Bind all addresses: a host name often resolves to loopback locally, and behind NAT the advertised address is
+        # not assigned to any local interface.
         return address_of(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
 
 
-def _digest_of(token: Token) -> bytes:
+def _token_digest(token: Token) -> bytes:
     return hashlib.sha256(token.secret.encode()).hexdigest().encode()
 
 
 def service_user_id() -> int | None:
-    """Returns the service's user. None if we are not root, or if there is no package, and so no such user."""
+    """Returns the service user's UID, or None if this process is not root or the user does not exist."""
     try:
         return pwd.getpwnam(SERVICE_USER).pw_uid if os.geteuid() == 0 else None
     except KeyError:
         return None
 
 
-def as_service() -> contextlib.AbstractContextManager[str]:
-    """Runs a block with the rights of the service's user, if we are root."""
+def as_service_user() -> contextlib.AbstractContextManager[str]:
+    """Returns a context manager that switches to the service user if this process is root."""
     return Service("", service_user_id(), {}).as_user()
 
 
-def let_service_read(file: Path, user_id: int | None) -> None:
-    """Lets the service read a file in a directory of root, and no other user. Raises `OSError`."""
+def grant_service_read_access(file: Path, user_id: int | None) -> None:
+    """Makes a file in a root-owned directory readable by the service, but not by other users. Raises `OSError`."""
     if user_id is not None:
-        os.chown(file, -1, _group_of(user_id))
+        os.chown(file, -1, _primary_group_id(user_id))
     file.chmod(0o640)
 
 
-def write_beside_settings(
+def write_to_config_dir(
     file: ReferencedFile, data: bytes, config_dir: Path, user_id: int | None
 ) -> bool:
-    """Writes a new file for the service to read. Returns False if its place would give rights to whoever has chosen it.
+    """Creates a file for the service in the configuration directory, if its untrusted path is safe for root to write.
 
-    Raises `OSError`.
+    Args:
+        file: The destination, and whether it is secret.
+        data: The file contents.
+        config_dir: The directory that the destination must be in.
+        user_id: The service user, who is given read access to a secret file. None leaves the ownership unchanged.
+
+    Returns:
+        False, without writing anything, if the path could be used for privilege escalation.
+
+    Raises:
+        OSError: If the file already exists or cannot be written.
     """
-    if not _is_beside_settings(file.path, config_dir):
+    if not _is_safe_config_path(file.path, config_dir):
         return False
     make_public_directory(file.path.parent)
     write_file(file.path, data, private=file.is_secret, replace=False)
     if file.is_secret:
-        let_service_read(file.path, user_id)
+        grant_service_read_access(file.path, user_id)
     else:
         file.path.chmod(0o644)
     return True
 
 
-def _is_beside_settings(path: Path, config_dir: Path) -> bool:
-    """Tells whether a path is in or below `config_dir`, behind directories of ours alone, and is read by no unit."""
-    below = [each for each in path.parents if each.is_relative_to(config_dir)]
+def _is_safe_config_path(path: Path, config_dir: Path) -> bool:
+    """Returns whether an untrusted path is safe to write.
+
+    The path must be under `config_dir`, must pass only through real directories owned by the current user, and must not
+    be a file that a systemd unit reads.
+    """
+    parents = [parent for parent in path.parents if parent.is_relative_to(config_dir)]
     return (
-        bool(below)
+        bool(parents)
         and ".." not in path.parts
         and path.suffix not in _READ_BY_UNITS
-        and not any(each.is_symlink() for each in below)
-        and all(each.stat().st_uid == os.geteuid() for each in below if each.exists())
+        and not any(parent.is_symlink() for parent in parents)
+        and all(parent.stat().st_uid == os.geteuid() for parent in parents if parent.exists())
     )
 
 
-def _group_of(user_id: int) -> int:
+def _primary_group_id(user_id: int) -> int:
     try:
         return pwd.getpwuid(user_id).pw_gid
     except KeyError:
@@ -450,7 +488,7 @@ def _group_of(user_id: int) -> int:
 
 
 def make_public_directory(directory: Path) -> None:
-    """Makes a directory and those above it that are missing, so that every user can enter them. Raises `OSError`."""
+    """Creates a directory and any missing parents with mode 0755. Raises `OSError`."""
     umask = os.umask(0o022)
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -458,35 +496,40 @@ def make_public_directory(directory: Path) -> None:
         os.umask(umask)
 
 
-def make_for_service(directory: Path, user_id: int | None) -> None:
-    """Makes a directory, and gives it to the service's user if it is empty. Follows no link. Raises `OSError`."""
+def make_service_directory(directory: Path, user_id: int | None) -> None:
+    """Creates a directory and, if it is empty, makes the service user its owner.
+
+    Does not follow symlinks. Raises `OSError`.
+    """
     directory.mkdir(mode=0o700, exist_ok=True)
     if user_id is not None and not directory.is_symlink():
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             if not os.listdir(descriptor):
-                os.fchown(descriptor, user_id, _group_of(user_id))
+                os.fchown(descriptor, user_id, _primary_group_id(user_id))
         finally:
             os.close(descriptor)
 
 
-def _toml(value: object) -> str:
-    """Returns a text, a path or a list of texts as a TOML value."""
+def _format_toml_value(value: object) -> str:
+    """Formats a string, path or list of strings as a TOML value."""
     return json.dumps(value, default=str, ensure_ascii=False)
 
 
-def _toml_lines(settings: Mapping[str, Any]) -> str:
-    return "".join(f"{name} = {_toml(value)}\n" for name, value in settings.items() if value)
+def _format_toml_lines(settings: Mapping[str, Any]) -> str:
+    return "".join(
+        f"{name} = {_format_toml_value(value)}\n" for name, value in settings.items() if value
+    )
 
 
-def say(text: str) -> None:
-    """Tells the operator something. Standard output is for what other programs read."""
+def print_status(text: str) -> None:
+    """Prints a message to stderr. Standard output is reserved for machine-readable output."""
     click.echo(text, err=True)
 
 
 @contextlib.contextmanager
-def reported() -> Iterator[None]:
-    """Raises `click.ClickException` for the errors that an operator can cause."""
+def report_errors() -> Iterator[None]:
+    """Converts expected operational errors to `click.ClickException`."""
     try:
         yield
     except (JoinRefused, JoinUnavailable, TrustError, ConfigError, LogError, OSError) as error:

@@ -1,4 +1,4 @@
-"""`souverix-controller init`: makes a new federation, with its root's controller on this host."""
+"""`souverix-controller init`: creates a federation with its root controller on this host."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ import click
 from controller.fleet.enrollment import tokens
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_id
-from controller.install.host import Installation, as_service, installation_options, reported, say
+from controller.install.host import (
+    Installation,
+    as_service_user,
+    installation_options,
+    print_status,
+    report_errors,
+)
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
@@ -40,22 +46,23 @@ from souverix.v1 import enrollment_pb2
 PASSPHRASE_BYTES = 24
 
 
-@click.command("init", short_help="Make a new federation, with its root's controller on this host.")
+@click.command("init", short_help="Create a federation with its root controller on this host.")
 @click.argument("domain")
 @option("--trust-domain NAME", "DNS name of the federation, such as fleet.example.", required=True)
-@option("--admin NAME", "The first administrator, such as alice.", required=True)
+@option("--admin NAME", "Name of the first administrator, such as alice.", required=True)
 @option(
     "--offline-dir DIR",
-    "New directory for the keys that belong on no host.",
+    "Directory to create for the keys that must be stored offline.",
     type=click.Path(path_type=Path),
     default="offline",
 )
 @option(
     "--passphrase-file FILE",
-    "File whose first line encrypts the root keys. Default: a new passphrase is written into --offline-dir.",
+    "File whose first line is the passphrase for the root keys. Default: generate a passphrase in "
+    "--offline-dir.",
     type=click.File("rb"),
 )
-@new_key_option("--root-ca-key", "the key of the root of certificates")
+@new_key_option("--root-ca-key", "the root CA key")
 @new_key_option("--root-key", "the federation's Ed25519 root key")
 @installation_options
 def init_command(
@@ -68,18 +75,18 @@ def init_command(
     root_key: KeyUri | None,
     **options: Any,
 ) -> None:
-    """Make a new federation, whose root is DOMAIN, and start its controller on this host.
+    """Create a federation with DOMAIN as its root, and start the root controller on this host.
 
-    It prints a token, with which the first administrator gets a certificate within 24 hours. Afterwards, move the
-    directory `offline` to media without a network.
+    Prints a join token that the first administrator can exchange for a certificate within 24 hours. Afterwards, move
+    the `offline_files` directory to offline storage.
 
-    By default, the controller supervises an etcd for its event log, so etcd must be installed.
+    By default, the controller runs a managed etcd for its event log, so etcd must be installed.
 
     \b
     souverix-controller init global --trust-domain fleet.example --host hq.fleet.example --admin alice > alice.token
     """
     installation = Installation.from_options(domain, **options)
-    with reported():
+    with report_errors():
         check_identity_name(admin)
         log = installation.preflight()
         now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
@@ -89,34 +96,37 @@ def init_command(
             domain,
             now,
         )
-        _check_id_fits(domain)
+        _validate_controller_id(domain)
         signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
         genesis = make_genesis(root_signer, signer, controller_id_of(domain), domain)
         certificate = root.issue_authority(key.public_key(), domain, now)
-        authority = Authority(key, (certificate, root.certificate))
-        generated = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
-        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else generated
+        ca = Authority(key, (certificate, root.certificate))
+        random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
+        passphrase = (
+            passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else random_passphrase
+        )
         backup_identity, backup_key = new_key()
-        offline = {
+        offline_files = {
             "root-key.pem": to_pem(signing_key, passphrase),
             "backup-key.txt": backup_identity,
         }
         if passphrase_file is None and not (root_key and root_ca_key):
-            offline["passphrase"] = passphrase + b"\n"
+            offline_files["passphrase"] = passphrase + b"\n"
         root_pem = to_pem(root.key, passphrase)
 
         if offline_dir.exists():
             raise click.ClickException(
-                f"{offline_dir} exists already; nothing was changed. If an interrupted `init` has left it, delete it"
+                f"{offline_dir} already exists; nothing was changed. If it is left over from an "
+                "interrupted `init`, delete it"
             )
         installation.begin()
         offline_dir.mkdir(mode=0o700, parents=True)
         write_authority(offline_dir, root.certificates, root_pem)
-        for name, content in offline.items():
+        for name, content in offline_files.items():
             write_file(offline_dir / name, content, private=True)
 
-        installation.write_keys(signer, authority, root.certificates)
+        installation.write_keys(signer, ca, root.certificates)
         token = _write_first_token(installation, admin, fingerprint(root.certificate))
         trust = {
             "root_public_key": root_signer.public_key.hex(),
@@ -126,22 +136,23 @@ def init_command(
         click.echo(token.text)
         installation.finish()
         roots = "the root keys or their URIs" if root_key or root_ca_key else "the root keys"
-        say(
-            f"{offline_dir.absolute()} has {roots}, and the key that opens backups: move it offline"
+        print_status(
+            f"{offline_dir.absolute()} contains {roots} and the backup decryption key; move it to "
+            "offline storage"
         )
         installation.start()
-    say(f"{admin} joins with the token: souverixctl auth join --from-file FILE")
+    print_status(f"{admin} can now enroll with the token: souverixctl auth join --from-file FILE")
 
 
-def _check_id_fits(domain: str) -> None:
+def _validate_controller_id(domain: str) -> None:
     try:
-        check_id(controller_id_of(domain), "the id of its controller")
+        check_id(controller_id_of(domain), "the derived controller ID")
     except InvalidWrite as error:
         raise click.BadParameter(str(error), param_hint="DOMAIN") from error
 
 
 def _write_first_token(installation: Installation, admin: str, root_fingerprint: str) -> Token:
-    """Leaves the record of a token for the controller to put into its log, and returns the token."""
+    """Creates the first administrator's join token, and writes a record for the controller to import at startup."""
     secret, now_ms = os.urandom(tokens.SECRET_BYTES), wall_clock_ms()
     record = tokens.Record(
         spec=enrollment_pb2.JoinTokenSpec(
@@ -154,7 +165,7 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
         create_principal=f"controller:{controller_id_of(installation.domain)}",
         create_time=timestamp(now_ms),
     )
-    with as_service():
+    with as_service_user():
         write_file(
             installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True
         )

@@ -1,4 +1,4 @@
-"""`souverix-controller join`: makes this host the controller of a new domain, with a token of its parent."""
+"""`souverix-controller join`: installs a child controller or a replica on this host using a join token."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import click
 from cryptography import x509
 
 from controller.install.host import (
-    PAUSE_S,
+    POLL_INTERVAL_S,
     Installation,
-    as_service,
+    as_service_user,
     installation_options,
-    reported,
-    say,
+    print_status,
+    report_errors,
 )
 from controller.install.replica import join_as_replica
 from controller.pki.credentials import read_credentials
@@ -41,23 +41,28 @@ from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
 
 
-@click.command("join", short_help="Make this host a controller below another one, with a token.")
+@click.command("join", short_help="Join a federation as a child controller or a replica.")
 @token_options
 @option(
     "--admin NAME",
-    "A person who is fleet-admin here before any role has arrived. Needed to import a first bundle. May be repeated.",
+    "User who has the fleet-admin role on this controller before role bindings have synced. Required "
+    "to import the first bundle. May be repeated.",
     "admins",
     multiple=True,
 )
 @option(
     "--request-out FILE",
-    "Do not dial the parent: write a request for `souverixctl pki admit`. It is as secret as the token.",
+    "Join offline: write a request file for `souverixctl pki admit`. Keep the file as secret as the token.",
     type=click.Path(path_type=Path, dir_okay=False),
 )
-@option("--answer FILE", "Do not dial the parent: read its answer.", type=click.File("rb"))
+@option(
+    "--answer FILE",
+    "Complete an offline join using the answer file from `souverixctl pki admit`.",
+    type=click.File("rb"),
+)
 @option(
     "--member-port PORT",
-    "For a replica: where the other members of the replicas' etcd reach it.",
+    "Peer port of this replica's etcd member. Used only when joining as a replica.",
     type=click.IntRange(1, 65535),
     default=7445,
 )
@@ -71,72 +76,81 @@ def join_command(
     member_port: int,
     **options: Any,
 ) -> None:
-    """Make this host the controller of the new domain that TOKEN names, and start it.
+    """Install and start a controller for the new domain specified in TOKEN.
 
-    The keys are made here, and never leave this host. The parent must prove its identity before it gets the token. If
-    the command was interrupted, repeat it.
+    The keys are generated on this host and are not sent to the parent. The parent's identity is verified before the
+    token is sent. If the command is interrupted, run it again.
 
     With a replacement token, this host takes over an existing domain whose controller and backups are lost.
 
-    With a token for a replica, this host becomes a further replica of the token's controller. It gets the settings, the
-    keys and the data of that controller.
+    With a replica token, this host becomes an additional replica of an existing controller, and receives that
+    controller's configuration, keys and data.
 
     \b
-    An administrator makes the token:
+    As an administrator, create the token:
       souverixctl create token global --child zone-1 --out zone-1.token
     On the new host:
       souverix-controller join --host zone-1.fleet.example --token-file zone-1.token
     """
     if request_out and answer:
-        raise click.UsageError("give either --request-out or --answer")
-    with reported():
-        given = given_token(token, token_file)
-        if given.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
+        raise click.UsageError("--request-out and --answer are mutually exclusive")
+    with report_errors():
+        join_token = given_token(token, token_file)
+        if join_token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
             if admins:
-                raise click.UsageError("a replica has the administrators of its controller")
+                raise click.UsageError(
+                    "--admin does not apply to a replica, which inherits its controller's administrators"
+                )
             if options["ca_key"]:
-                raise click.UsageError("a replica has the authority's key of its controller")
-            installation = Installation.from_options(given.domain, **options)
-            join_as_replica(given, installation, member_port, request_out, answer)
+                raise click.UsageError(
+                    "--ca-key does not apply to a replica, which uses its controller's CA key"
+                )
+            installation = Installation.from_options(join_token.domain, **options)
+            join_as_replica(join_token, installation, member_port, request_out, answer)
             return
-        given.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
+        join_token.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
         for name in admins:
             check_identity_name(name)
-        installation = Installation.from_options(given.details.name, **options)
-        if not _has_joined(installation, given):
+        installation = Installation.from_options(join_token.details.name, **options)
+        if not _has_joined(installation, join_token):
             log = installation.preflight()
             installation.begin()
-            installation.record_token(given)
-            signer, key = _pending_keys(installation)
-            with as_service():
-                signed = new_request(key)
+            installation.record_token(join_token)
+            signer, key = _ensure_pending_keys(installation)
+            with as_service_user():
+                csr = new_request(key)
             request = join_pb2.JoinControllerRequest(
-                token=given.secret, request=signed, signing_key=signer.public_key
+                token=join_token.secret, request=csr, signing_key=signer.public_key
             )
             if request_out is not None:
-                write_file(request_out, request_text(given, request).encode(), private=True)
-                say(f"carry {request_out} to the parent: souverixctl pki admit FILE --out ANSWER")
+                write_file(request_out, request_text(join_token, request).encode(), private=True)
+                print_status(
+                    f"copy {request_out} to the parent site and run: souverixctl pki admit FILE --out ANSWER"
+                )
                 return
             grant = grant_in(
                 answer.read(MAX_ANSWER_BYTES)
                 if answer is not None
-                else asyncio.run(ask_parent(given, request, installation.wait_s))
+                else asyncio.run(ask_parent(join_token, request, installation.wait_s))
             )
-            installation.write_keys(signer, *trust_in(grant, given, key))
+            installation.write_keys(signer, *verify_grant(grant, join_token, key))
             if grant.HasField("replacement"):
                 _start_replacement(installation, grant.replacement, by_file=answer is not None)
-            _write_settings(installation, grant, log, admins, by_file=answer is not None)
-        elif not installation.was_joined_with(given):
-            raise _already_joined(installation, given)
+            _write_config(installation, grant, log, admins, by_file=answer is not None)
+        elif not installation.was_joined_with(join_token):
+            raise _already_joined_error(installation, join_token)
         installation.finish()
-        say(f"{installation.domain} has joined below {given.domain}: {installation.settings_file}")
+        print_status(
+            f"{installation.domain} has joined as a child of {join_token.domain}; configuration: "
+            f"{installation.settings_file}"
+        )
         if installation.start() and answer is None:
-            asyncio.run(wait_until_in_sync(given, installation.wait_s))
-            say(f"{installation.domain} is in sync with {given.domain}")
+            asyncio.run(wait_until_in_sync(join_token, installation.wait_s))
+            print_status(f"{installation.domain} is in sync with {join_token.domain}")
 
 
 def _has_joined(installation: Installation, token: Token) -> bool:
-    """Tells whether an earlier run has written the settings, for the same place in the same federation."""
+    """Returns whether this host is already configured for the token's domain and federation."""
     if (config := installation.earlier_settings()) is None:
         return False
     credentials = read_credentials(config)
@@ -147,15 +161,15 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
-def _already_joined(installation: Installation, token: Token) -> JoinRefused:
+def _already_joined_error(installation: Installation, token: Token) -> JoinRefused:
     """Returns the error for a new token on a joined host. Using the token would discard unsynced writes."""
     admit = admit_command(controller_id_of(installation.domain))
     return JoinRefused(
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
-        f"If {token.domain} lost it in a restore, keep this controller running, and run this at {token.domain}: "
-        f"{admit}\n"
+        f"If {token.domain} no longer knows this controller after a restore, keep it running, and run this at "
+        f"{token.domain}: {admit}\n"
         f"To discard this host's keys and data instead, stop the controller, move {installation.settings_file} and "
-        f"{installation.data_dir} away, and repeat this command."
+        f"{installation.data_dir} elsewhere, and rerun this command."
     )
 
 
@@ -163,12 +177,12 @@ def _start_replacement(
     installation: Installation, replacement: join_pb2.Replacement, *, by_file: bool
 ) -> None:
     """Stores the incarnation for which the new key is valid, and tells the operator what was lost."""
-    with as_service():
+    with as_service_user():
         IncarnationFile(installation.data_dir).advance(replacement.incarnation)
-    say(
+    print_status(
         f"the old keys and CA of {installation.domain} are revoked; users who enrolled there need new tokens"
     )
-    for heading, listed in (
+    for heading, name_list in (
         ("secrets that must be set again", replacement.lost_secrets),
         ("nodes that must re-enroll with a new token", replacement.nodes_to_enroll),
         (
@@ -176,43 +190,47 @@ def _start_replacement(
             replacement.recoverable_nodes,
         ),
     ):
-        say(f"{heading}: {listed.total}")
-        for name in listed.names:
-            say(f"  {name}")
-        if omitted := listed.total - len(listed.names):
-            say(f"  and {omitted} more")
+        print_status(f"{heading}: {name_list.total}")
+        for name in name_list.names:
+            print_status(f"  {name}")
+        if omitted := name_list.total - len(name_list.names):
+            print_status(f"  and {omitted} more")
     if by_file:
-        say("if this domain syncs by bundles, export the first one at the parent with --full")
+        print_status(
+            "if this domain syncs by bundle, export the first bundle from the parent with --full"
+        )
 
 
-def _pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:
-    """Returns the signing key and the key of the authority. A repeated join must present the same ones."""
+def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:
+    """Loads or generates the signing key and the CA key. A retried join must present the same keys."""
     directory, key = installation.unfinished, installation.key_in_pkcs11()
     path = directory / "signing-key.pem"
-    with as_service():
+    with as_service_user():
         if not path.exists():
             write_file(path, Ed25519Signer.generate().pem, private=True)
         return Ed25519Signer.load(path), key or pending_key(directory)
 
 
-def trust_in(
+def verify_grant(
     grant: join_pb2.ChildGrant, token: Token, key: TlsKey
 ) -> tuple[Authority, tuple[x509.Certificate, ...]]:
-    """Returns the new authority and the roots, if they are what the token has promised. Raises `JoinRefused`."""
+    """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRefused`."""
     try:
-        roots = Pinned.by(token).of([parse_der(each) for each in grant.roots], grant.successions)
-        chain = [parse_der(each) for each in grant.certificates[:-1]]
-        authority = Authority.opened(key, chain, roots, utc_now())
+        roots = Pinned.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
+        chain = [parse_der(der) for der in grant.certificates[:-1]]
+        ca = Authority.opened(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRefused(
-            f"the answer does not fit the request of this host, or a clock is wrong: {error}"
+            f"the parent's answer does not match this host's join request, or a clock is wrong: {error}"
         ) from error
-    if authority.path != (*token.details.path, token.details.name):
-        raise JoinRefused(f"the answer is for {' > '.join(authority.path)}, and the token is not")
-    return authority, roots
+    if ca.path != (*token.details.path, token.details.name):
+        raise JoinRefused(
+            f"the parent's answer is for domain {' > '.join(ca.path)}, which does not match the token"
+        )
+    return ca, roots
 
 
-def _write_settings(
+def _write_config(
     installation: Installation,
     grant: join_pb2.ChildGrant,
     log: dict[str, Any],
@@ -229,18 +247,21 @@ def _write_settings(
             "parent": {
                 "controller": grant.parent,
                 "addresses": list(grant.parent_addresses),
-                # Only a first bundle needs it.
+                # Needed only to verify the first bundle.
                 "public_key": grant.parent_key.hex() if by_file else "",
             },
             "access": {"admins": [f"user:{name}" for name in admins]},
         },
     )
     if not grant.backup_key:
-        say("backups will lack the keys: set backup.encrypt_to, here and at the parent")
+        print_status(
+            "backups will not include private keys until you set backup.encrypt_to; set it on this "
+            "controller and its parent"
+        )
 
 
 async def wait_until_in_sync(token: Token, wait_s: float) -> None:
-    """Waits until the parent says that the child of a token is in sync. Raises `JoinRefused`, `JoinUnavailable`."""
+    """Waits until the parent reports that the new child is in sync. Raises `JoinRefused` or `JoinUnavailable`."""
     deadline_s = time.monotonic() + wait_s
 
     async def wait(verified: VerifiedController, stub: Any) -> bool:
@@ -248,11 +269,12 @@ async def wait_until_in_sync(token: Token, wait_s: float) -> None:
         while not (await answer_of(verified.route, stub.GetChildLink, request)).in_sync:
             if time.monotonic() > deadline_s:
                 return False
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return True
 
     if not await ask_issuer(token, wait, wait_s):
         raise JoinUnavailable(
-            f"{token.details.name} has joined and runs, but is not in sync with {token.domain} after {wait_s:g} s. It "
-            f"must reach {', '.join(token.details.addresses)}; `souverix-controller doctor` finds out why it does not"
+            f"{token.details.name} has joined and is running, but is not in sync with {token.domain} "
+            f"after {wait_s:g} s. Run `souverix-controller doctor` to check its connection to "
+            f"{', '.join(token.details.addresses)}"
         )

@@ -29,28 +29,35 @@ HIDDEN_FROM_UNIT = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: 
 
 _FILE = click.Path(exists=True, dir_okay=False)
 
-#: The options of `LogOptions`.
+#: The command-line options that populate `LogOptions`.
 log_options = combined(
     option(
         "--log",
-        "Backend of the event log. The controller starts and supervises etcd, unless you give --etcd-endpoints.",
+        "Event log backend. The controller runs a managed etcd unless you specify --etcd-endpoints.",
         type=click.Choice(["etcd", "sqlite"]),
         default="etcd",
     ),
-    option("--etcd-binary PATH", "The etcd executable to supervise.", default="etcd"),
-    option("--etcd-endpoints HOST:PORT[,…]", "Store the log in this existing etcd cluster."),
-    option("--etcd-prefix PREFIX", "Key prefix in that cluster. Default: /souverix/DOMAIN."),
-    option("--etcd-ca FILE", "CA certificate of that cluster. Enables TLS.", type=_FILE),
-    option("--etcd-cert FILE", "Client certificate for that cluster.", type=_FILE),
-    option("--etcd-key FILE", "Key of the client certificate.", type=_FILE),
-    option("--etcd-user NAME", "User in that cluster."),
-    option("--etcd-password-file FILE", "File with the user's password.", type=_FILE),
+    option("--etcd-binary PATH", "Executable to run as the managed etcd.", default="etcd"),
+    option("--etcd-endpoints HOST:PORT[,…]", "Store the event log in this external etcd cluster."),
+    option(
+        "--etcd-prefix PREFIX",
+        "Key prefix in the external etcd cluster. Default: /souverix/DOMAIN.",
+    ),
+    option(
+        "--etcd-ca FILE", "CA certificate of the external etcd cluster. Enables TLS.", type=_FILE
+    ),
+    option("--etcd-cert FILE", "Client certificate for the external etcd cluster.", type=_FILE),
+    option("--etcd-key FILE", "Private key for --etcd-cert.", type=_FILE),
+    option("--etcd-user NAME", "User name for the external etcd cluster."),
+    option(
+        "--etcd-password-file FILE", "File containing the password for --etcd-user.", type=_FILE
+    ),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """The log backend that the operator has asked for."""
+    """The event log backend selected on the command line."""
 
     log: str = "etcd"
     etcd_binary: str = "etcd"

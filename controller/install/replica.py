@@ -1,8 +1,8 @@
-"""The part of `souverix-controller join` that makes this host a further replica of a controller.
+"""Implements `souverix-controller join` for an additional replica of an existing controller.
 
-The leader sends a backup that only this host can open. The new settings are those in it, with what differs between
-replicas replaced. The backup proves its origin, also if somebody has carried it: it has the key of the domain's
-authority.
+The leader sends a backup that is encrypted to this host. The new configuration is taken from the backup, with the
+per-replica settings replaced. The backup contains the domain's CA key, which proves its origin even if it was
+transferred offline.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
 from controller.install.host import (
     Installation,
-    as_service,
-    say,
+    as_service_user,
+    print_status,
     service_user_id,
-    write_beside_settings,
+    write_to_config_dir,
 )
 from controller.install.log_options import INSTALL_ETCD
 from controller.pki.credentials import read_credentials
@@ -67,7 +67,7 @@ from souverix.trust.keys import (
 )
 from souverix.v1.trust_pb2 import TrustBundle
 
-#: Listeners that `Installation` has no option for. They keep their ports.
+#: Listeners without a command-line option. They use the same ports as on the leader.
 _OTHER_LISTENERS = (
     ("listen", "user_address"),
     ("listen", "health_address"),
@@ -82,17 +82,25 @@ def join_as_replica(
     request_out: Path | None,
     answer: BinaryIO | None,
 ) -> None:
-    """Installs and starts the replica that a token names, or only writes its request.
+    """Installs and starts a replica, or only writes its join request.
 
-    Raises `JoinRefused`, and the other errors that `reported` takes.
+    Args:
+        token: The replica join token.
+        installation: The addresses and directories to use on this host.
+        member_port: The peer port of the replica's etcd member.
+        request_out: If set, write an offline join request to this file and stop.
+        answer: The answer to an offline join request. If None, the leader is contacted over the network.
+
+    Raises:
+        JoinRefused: If the join is rejected or the answer is invalid. `report_errors` lists the other possible errors.
     """
     if not _has_joined(installation, token):
         installation.check_host()
-        log = _checked_log_settings(token, installation, member_port)
+        log = _resolve_log_settings(token, installation, member_port)
         installation.begin()
         installation.record_token(token)
-        with as_service():
-            key = _pending_key(installation.unfinished)
+        with as_service_user():
+            key = _ensure_answer_key(installation.unfinished)
         request = join_pb2.JoinReplicaRequest(
             token=token.secret,
             recipient_public_key=key.public_key().public_bytes_raw(),
@@ -103,32 +111,38 @@ def join_as_replica(
         )
         if request_out is not None:
             write_file(request_out, request_text(token, request).encode(), private=True)
-            say(f"carry {request_out} to an operator: souverixctl pki admit FILE --out ANSWER")
+            print_status(
+                f"send {request_out} to an operator, who must run: souverixctl pki admit FILE --out ANSWER"
+            )
             return
-        with as_service():
+        with as_service_user():
             file = answer or (installation.unfinished / "answer").open("w+b")
         with file:
             if answer is None:
                 asyncio.run(ask_leader(token, request, file, installation.wait_s))
             try:
                 reader = BackupReader(file, key)
-                carried_to = None if answer is None else request.recipient_public_key
-                _install(reader, token, installation, log, carried_to)
+                offline_recipient = None if answer is None else request.recipient_public_key
+                _install(reader, token, installation, log, offline_recipient)
             except (BackupRefused, DecodeError, LogError, BlobStoreError, PayloadError) as error:
-                raise JoinRefused(f"the answer cannot be installed: {error}") from error
+                raise JoinRefused(
+                    f"failed to install the data from the leader's answer: {error}"
+                ) from error
     elif not installation.was_joined_with(token):
         raise JoinRefused(
-            f"this host is already replica {token.details.name} of {token.domain}, so the token was not used. To join "
-            f"again, stop the controller, move {installation.settings_file} and {installation.data_dir} away, and "
-            "repeat this command"
+            f"this host is already replica {token.details.name} of {token.domain}, so the token was "
+            f"not used. To join again, stop the controller, move {installation.settings_file} and "
+            f"{installation.data_dir} elsewhere, and rerun this command"
         )
     installation.finish()
-    say(f"replica {token.details.name} of {token.domain} has joined: {installation.settings_file}")
+    print_status(
+        f"replica {token.details.name} of {token.domain} has joined; configuration: {installation.settings_file}"
+    )
     installation.start()
 
 
 def _has_joined(installation: Installation, token: Token) -> bool:
-    """Tells whether an earlier run has written the settings of this replica."""
+    """Returns whether this host is already configured as the replica in the token."""
     if (config := installation.earlier_settings()) is None:
         return False
     credentials = read_credentials(config)
@@ -140,14 +154,14 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
-def _checked_log_settings(
+def _resolve_log_settings(
     token: Token, installation: Installation, member_port: int
 ) -> dict[str, str]:
     """Returns the `[log]` settings that differ between replicas. Raises `LogRefused` if a required etcd is missing."""
     installation.log.check_for_replica()
     if not token.details.runs_etcd:
         return {}
-    with as_service():
+    with as_service_user():
         installation.check_log_files()
         binary = find_etcd(
             installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}"
@@ -155,8 +169,8 @@ def _checked_log_settings(
     return {"etcd_binary": binary, "member_address": address_of(installation.host, member_port)}
 
 
-def _pending_key(directory: Path) -> EncryptionKey:
-    """Returns the key that opens the answer. A repeated join must present the same one."""
+def _ensure_answer_key(directory: Path) -> EncryptionKey:
+    """Loads or generates the key that decrypts the leader's answer. A retried join must present the same key."""
     path = directory / "answer-key.pem"
     if not path.exists():
         write_file(path, to_pem(EncryptionKey.generate()), private=True)
@@ -168,57 +182,69 @@ def _install(
     token: Token,
     installation: Installation,
     log: dict[str, str],
-    carried_to: bytes | None,
+    offline_recipient: bytes | None,
 ) -> None:
-    """Raises `JoinRefused` unless the backup is of the token's controller. `carried_to`: a file's recipient."""
-    # This reads, and so verifies, the whole backup.
+    """Installs keys, data and configuration from the leader's backup.
+
+    `offline_recipient` is this host's public encryption key if the backup arrived as a file, and None otherwise. Raises
+    `JoinRefused` unless the backup comes from the controller that issued the token.
+    """
+    # Reading all members also verifies the whole backup.
     files = {
         member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES)
         for member in reader.members()
         if member.name.startswith(FILES)
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
-        raise JoinRefused("the answer is not one for a new replica")
-    with as_service():
-        authority = _write_keys(files, token, installation)
-    # Over the network, TLS has proved the origin, also under a root that has succeeded the token's.
-    if carried_to is not None:
-        check_origin(authority, files, token)
-        check_has_key(authority, files, carried_to)
-    # Only now: this loads the PKCS#11 module that the answer names.
-    with as_service():
+        raise JoinRefused(
+            "the answer is not for a replica join: it is missing the configuration or keys"
+        )
+    with as_service_user():
+        ca = _write_keys(files, token, installation)
+    # For an online join, TLS has already verified the origin, even if the root CA was rotated after the token was
+    # issued.
+    if offline_recipient is not None:
+        check_origin(ca, files, token)
+        check_key_possession(ca, files, offline_recipient)
+    # This loads the PKCS#11 module specified in the answer, so it must come after the origin check.
+    with as_service_user():
         store = KeyStore(installation.data_dir)
-        installation.write_certificate(store, authority, reader.manifest.controller)
-    text = _settings(files["configuration"].decode(), token, installation, log)
-    write_named_files(files, installation.load_draft(text), installation.config_dir)
-    config = installation.load_draft(text)  # Some of these files count as settings.
-    with as_service():
+        installation.write_certificate(store, ca, reader.manifest.controller)
+    text = _adapt_config(files["configuration"].decode(), token, installation, log)
+    write_referenced_files(files, installation.load_draft(text), installation.config_dir)
+    # Reload: the files just written can affect the configuration.
+    config = installation.load_draft(text)
+    with as_service_user():
         _write_data(reader, files, config)
     write_file(installation.settings_file, text.encode(), private=True, replace=False)
 
 
-def check_origin(authority: Authority, files: dict[str, bytes], token: Token) -> None:
-    """Raises `JoinRefused` unless an authority is below the token's root, or below one that has succeeded it."""
+def check_origin(ca: Authority, files: dict[str, bytes], token: Token) -> None:
+    """Raises `JoinRefused` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
-    Pinned.by(token).of(authority.certificates[-1:], bundle.successions)
+    Pinned.by(token).of(ca.certificates[-1:], bundle.successions)
 
 
-def check_has_key(authority: Authority, files: dict[str, bytes], recipient: bytes) -> None:
-    """Raises `JoinRefused` unless the manufacturer of an answer can use the authority's key. Anybody can write a URI."""
-    if isinstance(authority.key, NamedKey) and not is_signed_by_tls_key(
-        authority.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
+def check_key_possession(ca: Authority, files: dict[str, bytes], recipient: bytes) -> None:
+    """Raises `JoinRefused` unless the answer's sender has proved possession of the CA key.
+
+    The proof is required when the answer contains only the key's URI, which anyone could supply.
+    """
+    if isinstance(ca.key, NamedKey) and not is_signed_by_tls_key(
+        ca.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
     ):
         raise JoinRefused(
-            "the answer is not signed by the authority that it names: ask for another"
+            "the answer is not signed by the CA that it contains; request a new answer"
         )
 
 
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
-    """Raises `JoinRefused` if this host lacks what the settings name."""
+    """Restores the replica's data. Raises `JoinRefused` if a configured directory or etcd cluster is unusable."""
     for directory in (config.archive_directory, config.blob_directory):
         if problem := why_unwritable(directory):
             raise JoinRefused(
-                f"the replicas keep data in {directory}, but {problem}: make it for that user, and repeat this command"
+                f"cannot use data directory {directory}: {problem}; create it with that user as the "
+                "owner and rerun this command"
             )
     if config.log.member_address:
         directory = config.controller.data_dir / MEMBER_DIR
@@ -230,21 +256,21 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
 
 
 def _write_keys(files: dict[str, bytes], token: Token, installation: Installation) -> Authority:
-    """Returns the authority among them. Raises `JoinRefused` unless it is that of the token's domain."""
+    """Installs the key store and returns its CA. Raises `JoinRefused` unless the CA belongs to the token's domain."""
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)
     store.install(files["keys.shared"])
-    authority = store.authority(utc_now())
-    if authority is None or authority.path != tuple(token.details.path):
-        raise JoinRefused(f"the answer does not have the authority of {token.domain}")
+    ca = store.authority(utc_now())
+    if ca is None or ca.path != tuple(token.details.path):
+        raise JoinRefused(f"the answer does not contain the CA of domain {token.domain}")
     store.write_roots(parse_pem(files["keys.roots"]))
-    return authority
+    return ca
 
 
-def _settings(text: str, token: Token, installation: Installation, log: dict[str, str]) -> str:
-    """Returns the leader's settings as those of the new replica."""
-    before = tomllib.loads(text)
-    if bool(before.get("log", {}).get("member_address")) != token.details.runs_etcd:
+def _adapt_config(text: str, token: Token, installation: Installation, log: dict[str, str]) -> str:
+    """Adapts the leader's configuration file for the new replica."""
+    leader_config = tomllib.loads(text)
+    if bool(leader_config.get("log", {}).get("member_address")) != token.details.runs_etcd:
         raise JoinRefused(
             "the controller's log backend has changed since the token was created. Run `souverixctl delete replica "
             f"{token.details.name}`, and create a new token"
@@ -257,47 +283,51 @@ def _settings(text: str, token: Token, installation: Installation, log: dict[str
             "enrollment_address": installation.bound(installation.enrollment_port),
         },
         "log": log,
-        # All of these are in the key store.
+        # Remove the file settings, because the replica reads these keys and certificates from its key store.
         "tls": dict.fromkeys(("directory", "certificate", "key", "roots")),
         "ca": dict.fromkeys(("directory", "passphrase_file")),
         "trust": {"signing_key": None},
     }
-    if before.get("backup", {}).get("directory"):
+    if leader_config.get("backup", {}).get("directory"):
         changes["backup"] = {"directory": str(installation.backup_dir)}
     for section, name in _OTHER_LISTENERS:
-        address = before.get(section, {}).get(name, "")
+        address = leader_config.get(section, {}).get(name, "")
         if advertised(address, "") and not is_loopback(host_of(address)):
             port = int(address.rpartition(":")[2])
             changes.setdefault(section, {})[name] = installation.bound(port)
     return with_settings(text, changes)
 
 
-def write_named_files(files: dict[str, bytes], config: ControllerConfig, config_dir: Path) -> None:
-    """Writes the files that the settings name, unless this host has its own. Raises `JoinRefused`.
+def write_referenced_files(
+    files: dict[str, bytes], config: ControllerConfig, config_dir: Path
+) -> None:
+    """Writes the files that the configuration refers to, unless they already exist. Raises `JoinRefused`.
 
-    The leader has chosen paths and content. That must not make it root on this host.
+    The leader controls both paths and contents, so the destinations are restricted to keep it from gaining root access
+    to this host.
     """
     for file in list_referenced_files(config):
         setting, path = file.setting, file.path
         if setting not in files or path.exists():
             continue
-        with as_service():
+        with as_service_user():
             if not why_unwritable(path.parent):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 write_file(path, files[setting], private=file.is_secret)
                 continue
-        if not write_beside_settings(file, files[setting], config_dir, service_user_id()):
+        if not write_to_config_dir(file, files[setting], config_dir, service_user_id()):
             raise JoinRefused(
-                f"{setting} names {path}, which this command does not write: copy it from another replica, and repeat "
-                "this command"
+                f"{setting} refers to {path}, which this command cannot write safely; copy the file "
+                "from another replica and rerun this command"
             )
 
 
 async def _check_etcd(config: ControllerConfig, nonce: bytes) -> None:
-    """Raises `JoinRefused` if the endpoints lead to another etcd from here: the replica would begin a second log."""
+    """Raises `JoinRefused` if the endpoints reach a different etcd from this host, which would create a second log."""
     async with open_store(config) as store:
         if not (await store.exists() and (await store.head()).nonce == nonce):
             raise JoinRefused(
-                f"the etcd at {', '.join(config.log.endpoints)} does not have the controller's log. Give the other "
-                "replicas log.endpoints that are the same for all hosts, and repeat this command"
+                f"etcd at {', '.join(config.log.endpoints)} does not contain the controller's event "
+                "log. On the existing replicas, set log.endpoints to addresses that reach the same "
+                "cluster from every host, and rerun this command"
             )

@@ -1,7 +1,7 @@
-"""`souverix-controller restore`.
+"""`souverix-controller restore`: restores a controller from a backup.
 
-Run by root, it writes the data with the rights of the service's user. That user has made the backup, so root writes
-only beside the settings for it.
+When run as root, the command writes data as the service user. That user created the backup, so its contents are
+untrusted, and root itself writes files only to the configuration directory.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import click
 from controller.config.file import load_config
 from controller.config.named_files import MOVES_SETTING, list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.config.service import service_of
+from controller.config.service import find_service
 from controller.eventlog.etcd.program import find_etcd
 from controller.features.backup.command_line import (
     exit_on_error,
@@ -38,10 +38,10 @@ from controller.features.backup.restoring import (
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.install.host import (
     DATA_ROOT,
-    let_service_read,
-    make_for_service,
+    grant_service_read_access,
     make_public_directory,
-    write_beside_settings,
+    make_service_directory,
+    write_to_config_dir,
 )
 from controller.replica.data_format import check_data_format
 from souverix.diagnosis.service import Service, why_unwritable
@@ -57,56 +57,64 @@ from souverix.trust.durable_files import write_durably
     "path",
     type=click.Path(path_type=Path),
     required=True,
-    help="The controller's TOML file. If it does not exist, that of the backup is written there.",
+    help="The controller's configuration file. If it does not exist, it is restored from the backup.",
 )
 @key_option
 def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
-    """Restore a backup that `souverixctl backup create` or the schedule made.
+    """Restore a controller from a manual or scheduled backup.
 
-    The backup is verified first. Then its log, blobs, payloads, keys and certificates are written to where the
-    configuration says. The log may be of another kind than before: edit [log] in the configuration, and restore.
+    Verifies the backup, then writes its event log, blobs, payloads, keys and certificates to the configured locations.
+    To switch to another log backend, edit [log] in the configuration file before restoring.
 
-    Nothing is overwritten. If there is another log, the backup is refused. Run it on the host of each replica. Run by
-    root, it has the rights of the service's user. Repeat it if it was interrupted.
+    Existing data is never overwritten, and the restore fails if a different event log already exists. Run the command
+    on each replica's host. When run as root, it uses the service user's permissions. If it is interrupted, run it
+    again.
 
     \b
     souverix-controller restore global.tar --config /etc/souverix/global.toml
     souverix-controller restore global.tar.age --key-file backup-key.txt --config /etc/souverix/global.toml
     """
-    with exit_on_error(), file.open("rb") as opened:
-        reader = BackupReader(opened, read_key_file(key_file))
+    with exit_on_error(), file.open("rb") as backup_file:
+        reader = BackupReader(backup_file, read_key_file(key_file))
         click.echo(summary(reader.manifest))
         with progress_of("verifying", file) as progress:
             configuration = check(reader, progress)
         if not path.exists():
-            _write_settings(path, configuration)
-        config, service = load_config(path), service_of(path)
+            _restore_config(path, configuration)
+        config, service = load_config(path), find_service(path)
         check_data_format(config.controller.data_dir)
         if config.log.is_supervised_etcd:
-            with service.as_user():  # The backup names the executable, so root must not run it.
+            with service.as_user():  # The path comes from the backup, so never run it as root.
                 find_etcd(config.log.etcd_binary)
         _prepare_directories(config, service)
         is_root = service.is_other_user
         with service.as_user(), progress_of("restoring", file) as progress:
             config = restore_moves(reader, config)
-            named = list(list_referenced_files(config))
-            own = [e for e in named if not (is_root and why_unwritable(e.path.parent))]
-            restored = asyncio.run(restore(reader, config, progress, own))
+            referenced_files = list(list_referenced_files(config))
+            writable_files = [
+                candidate
+                for candidate in referenced_files
+                if not (is_root and why_unwritable(candidate.path.parent))
+            ]
+            restored = asyncio.run(restore(reader, config, progress, writable_files))
         members = takewhile(lambda member: member.name.startswith(FILES), reader.members())
-        files = {each.name.removeprefix(FILES): each.content(MAX_FILE_BYTES) for each in members}
-        omitted = {omission.subject for omission in reader.manifest.omissions}
-        for each in (each for each in named if each not in own):
-            data = files.get(each.setting)
-            if each.path.exists():
-                restored.kept += [each] if data is not None else []
+        files = {
+            member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES) for member in members
+        }
+        omitted_settings = {omission.subject for omission in reader.manifest.omissions}
+        for target in (entry for entry in referenced_files if entry not in writable_files):
+            data = files.get(target.setting)
+            if target.path.exists():
+                restored.kept += [target] if data is not None else []
             elif data is None:
                 restored.missing += (
-                    [each] if not each.is_optional or each.setting in omitted else []
+                    [target] if not target.is_optional or target.setting in omitted_settings else []
                 )
-            elif not write_beside_settings(each, data, path.absolute().parent, service.user_id):
+            elif not write_to_config_dir(target, data, path.absolute().parent, service.user_id):
                 raise RestoreRefused(
-                    f"{each.setting} names {each.path}, which root does not write for a backup: let the service's user "
-                    "write its directory, or name a place beside the settings, and repeat this command"
+                    f"{target.setting} refers to {target.path}, which is unsafe to restore as root; make "
+                    "its directory writable by the service user or choose a path in the "
+                    "configuration directory, then rerun this command"
                 )
     _print_restored(restored, config)
     start = f"systemctl enable --now {service.unit.removesuffix('.service')}"
@@ -115,49 +123,50 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
     )
 
 
-def _write_settings(path: Path, configuration: bytes | None) -> None:
-    """Raises `ConfigError`, `OSError`."""
+def _restore_config(path: Path, configuration: bytes | None) -> None:
+    """Writes the configuration file from the backup. Raises `ConfigError` or `OSError`."""
     if configuration is None:
         raise ConfigError(f"{path} does not exist, and the backup has no configuration")
     make_public_directory(path.parent)
     write_durably(path, configuration, replace=False)
-    # In a directory of the service's user, the file could be a link by now.
-    if (service := service_of(path)).is_other_user and not path.parent.stat().st_uid:
-        let_service_read(path, service.user_id)
+    # Change permissions only in a root-owned directory. Elsewhere, the service user could swap in a symlink.
+    if (service := find_service(path)).is_other_user and not path.parent.stat().st_uid:
+        grant_service_read_access(path, service.user_id)
     click.echo(
-        f"{path} is written: the configuration in the backup. Before the start, repeat later changes to it, such as a "
-        "legal hold"
+        f"restored {path} from the backup. Before starting the controller, reapply any later "
+        "configuration changes, such as a legal hold"
     )
 
 
 def _prepare_directories(config: ControllerConfig, service: Service) -> None:
-    """Makes the unit's directory, as its first start would. Raises `RestoreRefused` if the service cannot write."""
+    """Creates the data directory as systemd would. Raises `RestoreRefused` if the service cannot write its data."""
     if not service.is_other_user:
         return
     data_dir = config.controller.data_dir
     if service.unit and data_dir.is_relative_to(DATA_ROOT):
-        make_for_service(DATA_ROOT, service.user_id)
-        # `init` leaves the directory above to root, until the unit starts.
+        make_service_directory(DATA_ROOT, service.user_id)
+        # After `init`, root owns the parent directory until the unit first starts.
         if data_dir.parent == DATA_ROOT and data_dir.name != "..":
-            make_for_service(data_dir, service.user_id)
+            make_service_directory(data_dir, service.user_id)
     with service.as_user():
         for directory in (data_dir, config.archive_directory, config.blob_directory):
             if problem := why_unwritable(directory):
                 raise RestoreRefused(
-                    f"the controller keeps data in {directory}, but {problem}: make it for that user, and repeat this "
-                    "command"
+                    f"cannot use data directory {directory}: {problem}; create it with that user as "
+                    "the owner and rerun this command"
                 )
 
 
 def _print_restored(restored: Restored, config: ControllerConfig) -> None:
     if restored.later_commits:
         click.echo(
-            f"the log was there already, with {restored.later_commits} later commits: it is not changed, and what was "
-            f"missing beside it is restored. To go back to the backup, {how_to_remove(config)}, and restore again"
+            f"the event log already exists and has {restored.later_commits} commits newer than the "
+            "backup, so only missing files were restored. To roll back to the backup, "
+            f"{how_to_remove(config)}, and restore again"
         )
     else:
         click.echo(
-            "restored; the controller will fetch from its peers what it wrote after the backup"
+            "restored; the controller will recover events written after the backup from its peers"
         )
         catch_up = "it has caught up with its parent, or " if config.parent else ""
         click.echo(
@@ -168,9 +177,12 @@ def _print_restored(restored: Restored, config: ControllerConfig) -> None:
         )
     if config.log.member_address and not restored.later_commits:
         click.echo(
-            "this replica is the first member of a new etcd cluster. Do not restore the others: let them join"
+            "this replica is the first member of a new etcd cluster. Add the other replicas with "
+            "`join` instead of restoring them"
         )
-    for each in (each for each in restored.kept if each.setting != MOVES_SETTING):
-        click.echo(f"  {each.setting}: {each.path} was there, and is kept")
-    for each in restored.missing:
-        click.echo(f"  {each.setting}: {each.path} is missing, and not in the backup: put it there")
+    for file in (entry for entry in restored.kept if entry.setting != MOVES_SETTING):
+        click.echo(f"  {file.setting}: kept the existing file {file.path}")
+    for file in restored.missing:
+        click.echo(
+            f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually"
+        )

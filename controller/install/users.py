@@ -1,4 +1,4 @@
-"""`souverix-controller issue-user`: a certificate for a person, where nobody can make a token."""
+"""`souverix-controller issue-user`: issues a user certificate when no administrator can create a join token."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 
 from controller.config.file import load_config
-from controller.config.service import service_of
+from controller.config.service import find_service
 from controller.features.enrollment.issued_users import leave_for_audit
-from controller.install.host import reported
+from controller.install.host import report_errors
 from controller.pki.credentials import read_credentials
 from controller.pki.issuing import configured_authority
 from controller.pki.key_store import KeyStore
@@ -21,46 +21,56 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 
 
-@click.command("issue-user", short_help="Issue a certificate for a person, without a token.")
+@click.command("issue-user", short_help="Issue a user certificate without a join token.")
 @click.argument("name")
 @option(
-    "--config FILE", "Settings of the controller.", type=click.Path(path_type=Path), required=True
+    "--config FILE",
+    "The controller's configuration file.",
+    type=click.Path(path_type=Path),
+    required=True,
 )
 @option(
-    "--out DIR", "For identity.pem and roots.pem.", type=click.Path(path_type=Path), required=True
+    "--out DIR",
+    "Output directory for identity.pem and roots.pem.",
+    type=click.Path(path_type=Path),
+    required=True,
 )
 def issue_user_command(name: str, config: Path, out: Path) -> None:
-    """Issue a certificate for the person NAME, with the authority that this controller uses now.
+    """Issue a certificate for user NAME from this controller's current CA.
 
-    Use it if no administrator has a valid certificate, and so nobody can make a token. It grants no role. The audit
-    log gets it when this replica is leader.
+    Use this command to regain access when no administrator has a valid certificate with which to create a join token.
+    It does not grant any role. The issuance is recorded in the audit log once this replica is the leader.
 
     \b
     souverix-controller issue-user alice --config /etc/souverix/global.toml --out alice
     """
-    with reported():
+    with report_errors():
         settings, now, key = load_config(config), utc_now(), new_tls_key()
         check_data_format(settings.controller.data_dir)
         credentials = read_credentials(settings)
-        authority = KeyStore(settings.controller.data_dir).authority(now)
-        if authority is None and settings.ca and (files := configured_authority(settings.ca)):
-            authority = files.current(now)
-        if authority is None or credentials is None:
+        ca = KeyStore(settings.controller.data_dir).authority(now)
+        if ca is None and settings.ca and (files := configured_authority(settings.ca)):
+            ca = files.current(now)
+        if ca is None or credentials is None:
             raise click.ClickException(
-                f"{settings.controller.id} has no authority: use `souverixctl pki issue user` with its directory"
+                f"controller {settings.controller.id} has no CA; run `souverixctl pki issue user` "
+                "with the domain's CA directory instead"
             )
         if (out / IDENTITY_FILE).exists():
-            raise click.ClickException(f"{out / IDENTITY_FILE} exists already; nothing was changed")
+            raise click.ClickException(f"{out / IDENTITY_FILE} already exists; nothing was changed")
         if not settings.controller.data_dir.is_dir():
             raise click.ClickException(
-                f"{settings.controller.id} has not run here, and could not audit the certificate: start it first"
+                f"controller {settings.controller.id} has never run on this host, so the issuance "
+                "cannot be audited; start the controller first"
             )
-        own = credentials.current
-        # The service can write the key store, so root must not load a PKCS#11 module that it names.
-        with service_of(config).as_user():
-            leaf = authority.issue(key.public_key(), Kind.USER, name, now)
+        current_credentials = credentials.current
+        # The service user can write the key store, so root must not load a PKCS#11 module specified there.
+        with find_service(config).as_user():
+            leaf = ca.issue(key.public_key(), Kind.USER, name, now)
             leave_for_audit(settings.controller.data_dir, leaf)
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_roots(out, own.roots)
-        write_identity(out, to_pem(key), (leaf, *authority.intermediates))
-    click.echo(f"souverixctl --tls {out} --server-name {own.controller_name()} --server HOST:PORT")
+        write_roots(out, current_credentials.roots)
+        write_identity(out, to_pem(key), (leaf, *ca.intermediates))
+    click.echo(
+        f"souverixctl --tls {out} --server-name {current_credentials.controller_name()} --server HOST:PORT"
+    )

@@ -1,1 +1,1 @@
-"""A controller's certificates and signing keys: files, issuing, and renewal."""
+"""Storage, issuance and renewal of a controller's certificates and signing keys."""

@@ -32,17 +32,18 @@ from souverix.trust.errors import CertificateRefused, Reason, TrustError
 from souverix.trust.files import ReloadedCredentials, stamp_of
 
 
-class AuthorityFile(NamedTuple):
-    """A file, and the domain whose authorities it holds."""
+class CaFile(NamedTuple):
+    """A file that contains a domain's CA certificates."""
 
     domain: str
     path: Path
 
 
 class TreePosition(NamedTuple):
-    """The required position of an authority in the tree.
+    """The position in the domain tree that a CA must have.
 
-    `path` holds the domains from the root to its own. `roots` and `known` are the certificates that its chain may use.
+    `path` lists the domains from the root to the CA's domain. The CA's chain may use the certificates in `roots` and
+    `known`.
     """
 
     path: tuple[str, ...]
@@ -50,66 +51,71 @@ class TreePosition(NamedTuple):
     known: list[x509.Certificate]
 
 
-def _configured_file(config: ControllerConfig) -> AuthorityFile | None:
+def _configured_file(config: ControllerConfig) -> CaFile | None:
     path = config.trust.certificate_authority
-    return AuthorityFile(config.controller.domain, Path(path)) if path else None
+    return CaFile(config.controller.domain, Path(path)) if path else None
 
 
-def unpublished_file(config: ControllerConfig, state: State) -> AuthorityFile | None:
+def unpublished_file(config: ControllerConfig, state: State) -> CaFile | None:
     """Returns the configured CA file while the log has no CA. After that, the file need not exist."""
     return None if trust_of(state, config.controller.domain) else _configured_file(config)
 
 
-def authority_differences(config: ControllerConfig, state: State) -> Iterator[ConfigMismatch]:
-    """Yields a difference if the configured file holds a CA that the log has never had."""
+def find_ca_mismatches(config: ControllerConfig, state: State) -> Iterator[ConfigMismatch]:
+    """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
     file, trust = _configured_file(config), trust_of(state, config.controller.domain)
-    if file and trust and any(map(trust.never_had, _keys_in(file, stamp_of(file.path)))):
+    if file and trust and any(map(trust.never_had, _read_key_hashes(file, stamp_of(file.path)))):
         yield ConfigMismatch(
             "trust.certificate_authority",
-            f"{file.path} has an authority of {file.domain} that the log does not have; the log counts: remove "
-            "the setting, and replace authorities with `souverixctl pki rotation`",
+            f"{file.path} contains a CA for {file.domain} that is not in the event log; the event log "
+            "takes precedence, so remove the setting and use `souverixctl pki rotation` to replace "
+            "the CA",
             f"souverixctl get rotation {file.domain}",
         )
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
-def _keys_in(file: AuthorityFile, _stamp: object) -> frozenset[bytes]:
-    """Returns the hashes of the keys in a file; none if it cannot be used, because it need not exist any more."""
+def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
+    """Returns the key hashes of the CAs in a file. The file is optional by now, so errors yield an empty set."""
     try:
-        certificates = map(parse_der, read_authorities(file, None))
+        certificates = map(parse_der, read_ca_file(file, None))
     except ConfigError:
         return frozenset()
     return frozenset(map(key_hash_of, filter(has_tls_key, certificates)))
 
 
-def read_authorities(
-    file: AuthorityFile, credentials: ReloadedCredentials | None
-) -> tuple[bytes, ...]:
+def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple[bytes, ...]:
     """Returns a file's certificates in DER, verified against `credentials`, if any. Raises `ConfigError`."""
     try:
-        in_file = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN)
-        authorities = [c for c in in_file if identity_of(c).domain == file.domain]
+        certificates = parse_pem(
+            read_bounded(file.path, MAX_PEM_BYTES), MAX_AUTHORITIES * MAX_CHAIN
+        )
+        domain_cas = [ca for ca in certificates if identity_of(ca).domain == file.domain]
         if credentials is not None:
-            own = credentials.current
-            position = TreePosition(own.path, own.roots, [*own.roots, *own.authorities, *in_file])
-            for certificate in authorities:
+            current = credentials.current
+            position = TreePosition(
+                current.path, current.roots, [*current.roots, *current.authorities, *certificates]
+            )
+            for certificate in domain_cas:
                 check_position(certificate, position)
     except TrustError as error:
-        raise ConfigError(f"certificate_authority {file.path} of {file.domain}: {error}") from error
-    if not 0 < len(authorities) <= MAX_AUTHORITIES:
         raise ConfigError(
-            f"certificate_authority {file.path} holds {len(authorities)} certificates of the authority of "
-            f"{file.domain}; 1 to {MAX_AUTHORITIES} are expected"
+            f"invalid certificate_authority file {file.path} for domain {file.domain}: {error}"
+        ) from error
+    if not 0 < len(domain_cas) <= MAX_AUTHORITIES:
+        raise ConfigError(
+            f"certificate_authority file {file.path} contains {len(domain_cas)} CA certificates for "
+            f"domain {file.domain}; expected 1 to {MAX_AUTHORITIES}"
         )
-    return tuple(to_der(certificate) for certificate in authorities)
+    return tuple(to_der(certificate) for certificate in domain_cas)
 
 
 def check_position(certificate: x509.Certificate, position: TreePosition) -> None:
-    """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
+    """Raises `CertificateRefused` unless the CA chains to a root through the required domains."""
     chain = [certificate, *issuers_above(certificate, position.known)]
     verify_authorities(chain, position.roots, utc_now())
     if path_of(chain) != position.path:
         raise CertificateRefused(
             Reason.OUT_OF_SCOPE,
-            f"the authority is that of {' > '.join(path_of(chain))}, and {' > '.join(position.path)} is expected",
+            f"the CA belongs to {' > '.join(path_of(chain))}; expected {' > '.join(position.path)}",
         )

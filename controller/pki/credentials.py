@@ -1,4 +1,4 @@
-"""Loads certificates and keys at the start of a replica. Raises `ConfigError` if they cannot be used."""
+"""Loads certificates and keys at replica startup. Raises `ConfigError` if they are unusable."""
 
 from __future__ import annotations
 
@@ -23,48 +23,59 @@ from souverix.trust.tokens import ReloadedTokenKeys
 
 
 class _OwnCredentials(ReloadedCredentials):
-    """This controller's credentials: those in its key store, or those that its settings name."""
+    """This controller's TLS credentials, from either the key store or the configured files."""
 
-    def __init__(self, stored: TrustFiles, named: TrustFiles) -> None:
-        self._stored = stored
-        self._named = named
-        Reloaded.__init__(self, self._read_newer, *astuple(stored), *astuple(named))
+    def __init__(self, stored_files: TrustFiles, configured_files: TrustFiles) -> None:
+        self._stored = stored_files
+        self._named = configured_files
+        Reloaded.__init__(
+            self, self._read_newer, *astuple(stored_files), *astuple(configured_files)
+        )
 
     def _read_newer(self) -> Credentials:
-        """Reads the stored certificate, unless an operator has issued the named one later."""
+        """Reads the certificate in the key store, unless an operator has since issued a newer configured
+        certificate.
+        """
         roots = self._stored.roots if self._stored.roots.exists() else self._named.roots
-        stored, named = replace(self._stored, roots=roots), replace(self._named, roots=roots)
-        if not stored.certificate.exists():
-            self.files, found = named, named.read()
-            return found
+        stored_files, configured_files = (
+            replace(self._stored, roots=roots),
+            replace(self._named, roots=roots),
+        )
+        if not stored_files.certificate.exists():
+            self.files, credentials = configured_files, configured_files.read()
+            return credentials
         try:
-            by_operator = named.read()
+            configured_credentials = configured_files.read()
         except FilesUnusable:
-            self.files, found = stored, stored.read()
-            return found
+            self.files, credentials = stored_files, stored_files.read()
+            return credentials
         with suppress(FilesUnusable):
-            found = stored.read()
-            if not _began(found) < _began(by_operator) <= utc_now():
-                self.files = stored
-                return found
-        self.files = named
-        return by_operator
+            credentials = stored_files.read()
+            if (
+                not _validity_start(credentials)
+                < _validity_start(configured_credentials)
+                <= utc_now()
+            ):
+                self.files = stored_files
+                return credentials
+        self.files = configured_files
+        return configured_credentials
 
 
-def _began(credentials: Credentials) -> datetime:
+def _validity_start(credentials: Credentials) -> datetime:
     return lineage_of(credentials.leaf).life_began
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
-    """Returns this controller's certificates, or None without TLS.
+    """Returns this controller's TLS credentials, or None without TLS.
 
-    Raises `ConfigError` if they are unusable, or name another controller.
+    Raises `ConfigError` if they are unusable or belong to another controller.
     """
     if config.tls is None:
         return None
     try:
-        stored = TrustFiles.in_directory(config.controller.data_dir / KEY_DIRECTORY)
-        credentials = _OwnCredentials(stored, config.tls.files or stored)
+        stored_files = TrustFiles.in_directory(config.controller.data_dir / KEY_DIRECTORY)
+        credentials = _OwnCredentials(stored_files, config.tls.files or stored_files)
         identity = credentials.current.identity
     except (FilesUnusable, CertificateRefused) as error:
         raise ConfigError(f"tls: {error}") from error
@@ -75,14 +86,14 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
         controller.domain,
     ):
         raise ConfigError(
-            f"tls: the certificate is of {identity}, and this is "
-            f"controller {controller.id} of domain {controller.domain}"
+            f"tls: the certificate was issued to {identity}, but this is controller {controller.id} "
+            f"of domain {controller.domain}"
         )
     return credentials
 
 
-def read_oidc(config: ControllerConfig) -> OidcAuthenticator | None:
-    """Returns the authentication by OIDC tokens, or None if tokens are not accepted. Raises `ConfigError`."""
+def load_oidc_authenticator(config: ControllerConfig) -> OidcAuthenticator | None:
+    """Creates the OIDC authenticator, or returns None if OIDC is not configured. Raises `ConfigError`."""
     oidc = config.access.oidc
     if oidc is None:
         return None
@@ -93,7 +104,7 @@ def read_oidc(config: ControllerConfig) -> OidcAuthenticator | None:
         else:
             keys = FetchedKeys(oidc.issuer, oidc.ca, config.controller.data_dir)
     except OSError as error:
-        raise ConfigError(f"access.oidc.ca {oidc.ca} cannot be used: {error}") from error
+        raise ConfigError(f"failed to load access.oidc.ca {oidc.ca}: {error}") from error
     except FilesUnusable as error:
         raise ConfigError(f"access.oidc.jwks: {error}") from error
     return OidcAuthenticator(keys, oidc.rules, config.controller.domain)
@@ -107,18 +118,18 @@ def load_signer(config: ControllerConfig) -> SigningKeys:
     except FilesUnusable as error:
         raise ConfigError(f"controller.data_dir: {error}") from error
     except OSError as error:
-        raise ConfigError(f"trust.signing_key {path} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"failed to read trust.signing_key {path}: {error.strerror}") from error
     except KeyUnreadable as error:
-        raise ConfigError(f"trust.signing_key {error}") from error
+        raise ConfigError(f"trust.signing_key: {error}") from error
 
 
 def load_bundle_key(path: str) -> EncryptionKey | None:
-    """Returns the key to which bundles are encrypted, or None if none is configured. Raises `ConfigError`."""
+    """Returns the bundle decryption key, or None if none is configured. Raises `ConfigError`."""
     if not path:
         return None
     try:
         return read_encryption_key(Path(path).read_bytes())
     except OSError as error:
-        raise ConfigError(f"trust.bundle_key {path} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"failed to read trust.bundle_key {path}: {error.strerror}") from error
     except KeyUnreadable as error:
         raise ConfigError(f"trust.bundle_key {path}: {error}") from error

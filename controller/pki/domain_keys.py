@@ -1,7 +1,7 @@
-"""The private keys with which a controller reads the secrets of domains (docs/decisions/0152).
+"""The private keys that decrypt domain secrets.
 
-It derives its own from a random seed in its shared keys, so a backup also restores the keys that are made after it.
-Those of the domains above are in the log, wrapped for this controller.
+A controller derives its own keys from a random seed in the shared key store, so a backup can also restore keys that
+were created after it was taken. The keys of ancestor domains are stored in the event log, wrapped for this controller.
 """
 
 from __future__ import annotations
@@ -31,28 +31,34 @@ from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.trust.secret_values import domain_of, key_id_of, suite
 from souverix.v1.secret_pb2 import SecretKey
 
-_SEED = "secret-seed/"
+_SEED_PREFIX = "secret-seed/"
 _WRAP_INFO = b"souverix.wrapped-key.v1"
 _DOMAIN_KEY = "souverix.domain-key.v1\0"
 _CONTROLLER_KEY = "souverix.controller-key.v1"
 
 
 class DomainKeys:
-    """The keys of one replica."""
+    """The secret decryption keys available to one replica."""
 
     def __init__(self, store: KeyStore, state: State, identity: ControllerSection) -> None:
         self._store, self._state, self._identity = store, state, identity
 
     @property
     def seed_entry(self) -> str:
-        """The entry of the shared keys from which new keys are derived. It is another one after a revocation."""
+        """The name of the key store entry from which new keys are derived. The name changes after a revocation."""
         controller = self._identity.id
-        return seed_entry_of(controller, self._state.validity.bounds.sealed_incarnation(controller))
+        return seed_entry_name(
+            controller, self._state.validity.bounds.sealed_incarnation(controller)
+        )
 
     @property
     def seeds(self) -> list[bytes]:
-        """The present seed and the earlier ones."""
-        return [seed for name, seed in self._store.shared.entries.items() if name.startswith(_SEED)]
+        """The current seed and all previous seeds."""
+        return [
+            seed
+            for name, seed in self._store.shared.entries.items()
+            if name.startswith(_SEED_PREFIX)
+        ]
 
     @property
     def is_seed_outdated(self) -> bool:
@@ -60,26 +66,26 @@ class DomainKeys:
         return bool(self.seeds) and self._store.get(self.seed_entry) is None
 
     def public(self, domain: str) -> SecretKey:
-        """Returns the key that a domain must have now, not yet confirmed. The `seed_entry` must exist.
+        """Derives the public key that a domain should currently use, as yet unconfirmed. `seed_entry` must exist.
 
-        It depends on who is excluded, so none of them ever had it. A restored log may have forgotten an exclusion,
-        so a key that is known to have been replaced is never used again.
+        The key depends on the set of excluded controllers, so no excluded controller has ever had it. A restored log
+        may be missing an exclusion, so keys that are known to have been replaced are never reused.
         """
         seed, state = self._store.shared.entries[self.seed_entry], self._state
         excluded, epoch = exclusions(state, domain), key_epoch(state, domain)
-        replaced = replaced_key_names(state, domain)
+        replaced_names = replaced_key_names(state, domain)
         salt = json.dumps([excluded, epoch], sort_keys=True)
         while True:
             salt = hashlib.sha256(salt.encode()).hexdigest()[:16]
-            key = _derived(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
+            key = _derive_key(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
             name = f"{domain}/{salt}/{key_id_of(key)}"
-            if name not in replaced:
+            if name not in replaced_names:
                 break
         return SecretKey(
             name=name,
             epoch=epoch,
             key={"public_key": key.public_bytes_raw()},
-            controller_key=_derived(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
+            controller_key=_derive_key(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
             generation=sum(excluded.values()),
         )
 
@@ -91,7 +97,7 @@ class DomainKeys:
         )
 
     def is_lost(self, name: str) -> bool:
-        """Returns whether a key was published for one of this controller's domains, and its seed is gone."""
+        """Returns whether a key was published for one of this controller's domains but its seed has been lost."""
         domain = domain_of(name)
         return (
             domain in self._state.authority.domains_represented_by(self._identity.id)
@@ -101,17 +107,19 @@ class DomainKeys:
 
     def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
         for seed in self.seeds:
-            yield _derived(seed, _DOMAIN_KEY + name.rpartition("/")[0])
+            yield _derive_key(seed, _DOMAIN_KEY + name.rpartition("/")[0])
             for write in self._state.siblings(wrapped_key(self._identity.domain, name)):
-                own = _derived(seed, _CONTROLLER_KEY)
-                with suppress(InvalidTag, ValueError):  # It is for another seed.
-                    raw = suite().decrypt(write.body().ciphertext, own, _WRAP_INFO + name.encode())
+                controller_key = _derive_key(seed, _CONTROLLER_KEY)
+                with suppress(InvalidTag, ValueError):  # Wrapped for a different seed.
+                    raw = suite().decrypt(
+                        write.body().ciphertext, controller_key, _WRAP_INFO + name.encode()
+                    )
                     yield X25519PrivateKey.from_private_bytes(raw)
 
 
-def seed_entry_of(controller: str, sealed_incarnation: int = 0) -> str:
-    """Returns the name of a controller's seed in the shared keys. `sealed_incarnation` is 0 until it is revoked."""
-    return f"{_SEED}{controller}/{sealed_incarnation}"
+def seed_entry_name(controller: str, sealed_incarnation: int = 0) -> str:
+    """Returns the key store entry name for a controller's seed. `sealed_incarnation` is 0 if it was never revoked."""
+    return f"{_SEED_PREFIX}{controller}/{sealed_incarnation}"
 
 
 def new_seed() -> bytes:
@@ -119,14 +127,14 @@ def new_seed() -> bytes:
     return secrets.token_hex(32).encode()
 
 
-def wrapped(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:
-    """Wraps the key with this name for another controller. Raises `ValueError` if `controller_key` is no key."""
+def wrap_key(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:
+    """Wraps the named key for another controller. Raises `ValueError` if `controller_key` is not a valid key."""
     recipient = X25519PublicKey.from_public_bytes(controller_key)
     ciphertext = suite().encrypt(key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode())
     return WrappedSecretKey(controller_key=controller_key, ciphertext=ciphertext)
 
 
-def _derived(seed: bytes, purpose: str) -> X25519PrivateKey:
+def _derive_key(seed: bytes, purpose: str) -> X25519PrivateKey:
     return X25519PrivateKey.from_private_bytes(
         HKDF(SHA256(), 32, None, purpose.encode()).derive(seed)
     )

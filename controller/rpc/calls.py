@@ -28,7 +28,7 @@ from controller.auth.identities import VerifiedIdentity
 from controller.auth.methods import OPEN_SERVICES, PRESENT_GRANT, READ_METHODS
 from controller.auth.scope import updated_resource
 from controller.errors.exceptions import AccessDenied, JournalClosed, JournalError, ServiceError
-from controller.errors.status import abort, status_of
+from controller.errors.status import abort, error_to_status
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
@@ -227,7 +227,8 @@ def _is_preview(caller: Caller, error: Refusal, request: Any) -> bool:
         caller.client == "console"
         and getattr(request, "validate_only", False)
         and not isinstance(error, (ClientRejected, AccessDenied))
-        and status_of(error).code not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
+        and error_to_status(error).code
+        not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
     )
 
 
@@ -246,7 +247,7 @@ class RefusalAudit:
         if not self._rate.take(time.monotonic()):
             self._suppressed += 1
             return
-        status = status_of(error)
+        status = error_to_status(error)
         denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
         own_domain = self.replica.config.controller.domain
@@ -448,7 +449,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if isinstance(error, JournalClosed):
             error.leader_address = await self._audit.replica.leader_hint.address()
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
-        if status_of(error).code == code_pb2.INTERNAL:
+        if error_to_status(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
         refusal = refusal_in(error)
         if refusal is not None and (

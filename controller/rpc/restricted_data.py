@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import DataKept
+from controller.errors.exceptions import DataRestricted
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import State
@@ -12,7 +12,7 @@ from souverix.v1 import data_policy_pb2, node_pb2
 
 
 def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKind) -> None:
-    """Raises `DataKept` if this controller's domain keeps such data from the domain that issued the caller's identity.
+    """Raises `DataRestricted` if this controller's domain keeps such data from the domain that issued the caller's identity.
 
     Callers without a certificate or token are not refused: they only exist on loopback.
     """
@@ -20,7 +20,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
     restricted_by = restricting_domain(replica.state, kind, own_domain, issuer) if issuer else ""
     if restricted_by:
         label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
-        raise DataKept(
+        raise DataRestricted(
             f"{label} are kept in {restricted_by} by its data policy, and {caller.principal} belongs to {issuer}: "
             f"use a certificate or token of {restricted_by}",
             principal=caller.principal,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
 
-from controller.errors.exceptions import DataKept
+from controller.errors.exceptions import DataRestricted
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.errors import PeerError
@@ -74,7 +74,7 @@ class StreamComparison:
     async def take(self, frame: sync_pb2.Frame) -> None:
         """Handles a peer's question, answer or demand to truncate streams.
 
-        Raises the errors of `compare`, and `DataKept` if the peer asks for observations that a domain keeps from it.
+        Raises the errors of `compare`, and `DataRestricted` if the peer asks for observations that a domain keeps from it.
         Raises `PeerError` if the peer may not send the frame.
         """
         state = self._replica.state
@@ -111,7 +111,7 @@ class StreamComparison:
             return
         state, reader = self._replica.state, self._session.peer_domain
         if restricted_by := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
-            raise DataKept(
+            raise DataRestricted(
                 f"observations of {stream.domain} are kept in {restricted_by} by its data policy",
                 domain=restricted_by,
             )

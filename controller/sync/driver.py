@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
-from controller.errors.exceptions import AccessDenied, DataKept, JournalError
+from controller.errors.exceptions import AccessDenied, DataRestricted, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.fleet.connectivity.peer_links import InSyncPeriod
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
@@ -399,7 +399,7 @@ class SessionDriver:
     async def _on_compare_frame(self, frame: sync_pb2.Frame) -> None:
         try:
             await self._comparison.take(frame)
-        except DataKept as error:
+        except DataRestricted as error:
             await self._links.note_refusal(self, "ShowRun", error)
             self._fail(str(error))
         except (PeerError, JournalError, LogError, InvalidWrite) as error:

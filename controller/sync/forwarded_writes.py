@@ -14,7 +14,7 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied, ForwardedStatus, NoRoute, ServiceError
-from controller.errors.status import status_of
+from controller.errors.status import error_to_status
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
 from souverix.internal.v1 import sync_pb2
@@ -192,7 +192,7 @@ class Forwards:
             else:
                 reply.response = await self._forward_further(forward, caller, reply)
         except Exception as error:  # noqa: BLE001 every failure must reach the first controller as a status
-            status = status_of(error)
+            status = error_to_status(error)
             reply.status_code = status.code
             reply.status_message = status.message
             reply.status_details = status.SerializeToString()

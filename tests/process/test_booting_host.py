@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from controller.main import EXIT_NOT_NOW
+from controller.main import EXIT_TEMPFAIL
 from souverix.console.main import main as console_main
 from souverix.trust.identity import Kind
 from tests import forked_programs
@@ -69,14 +69,14 @@ def test_a_controller_without_its_address_is_started_again(
     federation: LocalFederation, host: str
 ) -> None:
     code, said = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
-    assert code == EXIT_NOT_NOW
+    assert code == EXIT_TEMPFAIL
     assert f"listen.address {host}:7443 cannot be bound" in said
 
 
 @pytest.mark.parametrize("federation", [Setup.JOIN, Setup.OFFLINE_CA], indirect=True)
 def test_a_controller_with_a_clock_of_1970_is_started_again(federation: LocalFederation) -> None:
     code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
-    assert code == EXIT_NOT_NOW
+    assert code == EXIT_TEMPFAIL
     assert "is a clock wrong?" in said
     federation.start_all()
 
@@ -87,7 +87,7 @@ def test_a_controller_whose_port_for_metrics_is_still_in_use_is_started_again(
     with socket.create_server(("127.0.0.1", 0)) as other:
         section = f'[telemetry]\nprometheus_address = "127.0.0.1:{other.getsockname()[1]}"'
         code, said = controller_ended(federation, "[log]", f"{section}\n[log]")
-    assert code == EXIT_NOT_NOW
+    assert code == EXIT_TEMPFAIL
     assert "cannot be bound" in said
 
 
@@ -96,22 +96,22 @@ def test_a_controller_without_the_directory_for_copies_is_started_again(
     federation: LocalFederation, place: str
 ) -> None:
     code, said = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
-    assert code == EXIT_NOT_NOW
+    assert code == EXIT_TEMPFAIL
     assert "history.copies" in said
 
 
 def test_a_controller_whose_etcd_is_away_is_started_again(federation: LocalFederation) -> None:
     away = f'kind = "etcd"\nendpoints = ["127.0.0.1:{free_port()}"]'
     code, said = controller_ended(federation, 'kind = "sqlite"', away)
-    assert code == EXIT_NOT_NOW
+    assert code == EXIT_TEMPFAIL
     assert "the event log" in said
 
 
 def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) -> None:
     unmounted = tmp_path / "unmounted"
-    assert ended("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_NOT_NOW
+    assert ended("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_TEMPFAIL
     console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
-    assert console.exit_code == EXIT_NOT_NOW
+    assert console.exit_code == EXIT_TEMPFAIL
     agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
     code, said = ended("souverix.node.main", "run", *agent, "--tls", unmounted)
     assert code == 1

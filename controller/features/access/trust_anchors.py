@@ -10,7 +10,7 @@ from functools import partial
 
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import audit_record, trust_key, trust_of
-from controller.pki.authority_files import read_authorities, unpublished_file
+from controller.pki.authority_files import read_ca_file, unpublished_file
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.writes.proposal import Proposal
@@ -20,7 +20,7 @@ from souverix.internal.v1.facts_pb2 import CertificateAuthority
 async def publish_missing(replica: Replica, journal: Journal) -> None:
     """Publishes the root domain's CA if the log has none. Raises `ConfigError` and journal errors."""
     if file := unpublished_file(replica.config, replica.state):
-        certificates = await asyncio.to_thread(read_authorities, file, replica.credentials)
+        certificates = await asyncio.to_thread(read_ca_file, file, replica.credentials)
         fact = CertificateAuthority(domain=file.domain, certificates=certificates)
         await journal.submit(partial(_begin, fact=fact))
 

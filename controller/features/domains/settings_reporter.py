@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from controller.config.differences import ConfigMismatch, find_config_mismatches
-from controller.pki.authority_files import authority_differences
+from controller.pki.authority_files import find_ca_mismatches
 from controller.replica.replica import Replica
 from federation.state.state import Applied
 
@@ -33,7 +33,7 @@ class SettingsReporter:
 
     def _report(self) -> None:
         config, state = self._replica.config, self._replica.state
-        found = [*find_config_mismatches(config, state), *authority_differences(config, state)]
+        found = [*find_config_mismatches(config, state), *find_ca_mismatches(config, state)]
         for each in found:
             if each not in self._logged:
                 fields = {"setting": each.setting, "reason": each.message}

@@ -20,7 +20,7 @@ from google.rpc import error_details_pb2
 from controller.auth.caller import Caller
 from controller.auth.methods import create_response, method_for_request
 from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
-from controller.errors.status import status_of
+from controller.errors.status import error_to_status
 from controller.features.nodes.writes import NodeWrite, creation_of, update_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.node import node_etag
@@ -236,7 +236,7 @@ def _check_item(item: Any) -> None:
 
 def status_of_item(error: BaseException) -> node_pb2.ItemStatus:
     """Returns the status that a separate call for the item would have had."""
-    status = status_of(error)
+    status = error_to_status(error)
     item = node_pb2.ItemStatus(code=status.code, message=status.message)
     for detail in status.details:
         info = error_details_pb2.ErrorInfo()

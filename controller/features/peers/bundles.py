@@ -14,7 +14,7 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import DataKept, JournalError, ServiceError, partial_write
+from controller.errors.exceptions import DataRestricted, JournalError, ServiceError, partial_write
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.blobs import BlobStore
@@ -328,7 +328,7 @@ class BundleMethods(Part):
             check_digest(digest, "without_payloads")
         restricting = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
         if restricting and request.payloads:
-            raise DataKept(
+            raise DataRestricted(
                 f"payloads are kept in {restricting} by its data policy: a bundle for {peer.controller} contains none",
                 domain=restricting,
             )

@@ -13,7 +13,7 @@ import click
 from controller.config.editing import with_settings
 from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.config.service import service_of
+from controller.config.service import find_service
 from controller.eventlog.errors import LogError
 from controller.features.replicas.moving import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
@@ -63,7 +63,7 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
         binary = etcd_binary or config.log.etcd_binary
         log = dataclasses.replace(config.log, etcd_binary=binary, **changes)  # type: ignore[arg-type]
         data_dir = config.controller.data_dir
-        with service_of(path).as_user():
+        with find_service(path).as_user():
             moved = asyncio.run(move_log(dataclasses.replace(config, log=log), progress))
         if changes:
             _replace(path.resolve(), text)

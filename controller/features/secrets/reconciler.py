@@ -10,7 +10,7 @@ from typing import Any
 
 from controller.fleet.recovery import must_resume
 from controller.fleet.secret_keys import key_names, present_key, published_key, wrapped_key
-from controller.pki.domain_keys import DomainKeys, new_seed, wrapped
+from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
@@ -107,7 +107,7 @@ class SecretKeyReconciler(Reconciler[str]):
                     check_domain_key(
                         recipient, domain, path, self.replica.credentials.current.roots
                     )
-                body = wrapped(name, key, recipient.controller_key)
+                body = wrap_key(name, key, recipient.controller_key)
                 return partial(self._write, "secret_key.wrapped", fact, name, body)
         return None
 

@@ -8,7 +8,7 @@ from grpc import StatusCode
 
 from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
-from controller.errors.exceptions import AccessDenied, DataKept
+from controller.errors.exceptions import AccessDenied, DataRestricted
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
@@ -82,7 +82,7 @@ class Routes:
         for kind in (BLOBS,) if request.HasField("logs") else (BLOBS, PAYLOADS):
             for reader in (self._own.domain, caller.issued_by or self._own.domain, *passed):
                 if keeper := restricting_domain(self._state, kind, request.domain, reader):
-                    raise DataKept(
+                    raise DataRestricted(
                         f"the data of {request.node} is kept in {keeper} by its data policy: ask the controller of "
                         f"{keeper}, with a certificate or token of that domain",
                         principal=caller.principal,

@@ -21,7 +21,7 @@ from operator import attrgetter
 
 from google.protobuf.message import DecodeError
 
-from controller.errors.exceptions import DataKept
+from controller.errors.exceptions import DataRestricted
 from controller.fleet.node_flags import HAS_BLOBS, may_be
 from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.children import children_of
@@ -81,7 +81,7 @@ class BlobExchange:
         replica: Replica,
         blobs: BlobStore,
         budgets: ChildBudgets,
-        note_refusal: Callable[[SessionDriver, str, DataKept], Awaitable[None]],
+        note_refusal: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
     ) -> None:
         self._replica = replica
         self._blobs = blobs
@@ -287,7 +287,7 @@ class BlobExchange:
         detail = (
             f"blobs are kept in {restricted_by} by its data policy: {len(chunks)} requested chunks"
         )
-        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=restricted_by))
+        await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
 
     def _add_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""

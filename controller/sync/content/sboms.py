@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
-from controller.errors.exceptions import DataKept
+from controller.errors.exceptions import DataRestricted
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -100,7 +100,7 @@ class SbomExchange:
         replica: Replica,
         blobs: BlobStore,
         budgets: ChildBudgets,
-        note_refusal: Callable[[SessionDriver, str, DataKept], Awaitable[None]],
+        note_refusal: Callable[[SessionDriver, str, DataRestricted], Awaitable[None]],
     ) -> None:
         self._replica = replica
         self._blobs = blobs
@@ -251,7 +251,7 @@ class SbomExchange:
             kept_by := keeping_domain(state, scope.link, want.domain, scope.peer_domain)
         ):
             detail = f"the SBOMs of artifacts are kept in {kept_by} by its data policy"
-            await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=kept_by))
+            await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=kept_by))
         for chunk in answers:
             chunk.domain, chunk.sbom = want.domain, want.sbom
             driver.send(sync_pb2.Frame(chunk=chunk))

@@ -17,12 +17,12 @@ from click.testing import CliRunner, Result
 
 from controller.app import assemble
 from controller.config.file import load_config
-from controller.config.service import service_of
+from controller.config.service import find_service
 from controller.diagnosis.doctor import load_as_service
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.install import host, restore
 from controller.install.init import init_command
-from controller.install.replica import write_named_files
+from controller.install.replica import write_referenced_files
 from controller.install.users import issue_user_command
 from souverix.join.errors import JoinRefused
 from tools.lab.waiting import until
@@ -57,13 +57,13 @@ def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> N
     its = (root / "backups/souverix", data_dir, *data_dir.rglob("*"))
     assert {each.stat().st_uid for each in its} == {SERVICE.pw_uid}
     assert (settings.stat().st_uid, stat.S_IMODE(settings.stat().st_mode)) == (0, 0o640)
-    [loaded] = load_as_service(settings, service_of(settings))[1].findings
+    [loaded] = load_as_service(settings, find_service(settings))[1].findings
     assert loaded.message.endswith("loaded as user nobody")
 
 
 def test_init_without_root_names_the_alternatives(root: Path) -> None:
     (root / "lib").mkdir(mode=0o700)
-    with host.as_service():
+    with host.as_service_user():
         failed = init(root)
     assert failed.exit_code == 1
     for advice in ("as root", "--config-dir", "souverix-controller dev"):
@@ -98,7 +98,7 @@ def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
 
     def write(name: str) -> Path:
         named = replace(config, trust=replace(config.trust, bundle_key=str(root / name)))
-        write_named_files({"trust.bundle_key": b"key"}, named, root / "etc")
+        write_referenced_files({"trust.bundle_key": b"key"}, named, root / "etc")
         return root / name
 
     (root / "etc/link").symlink_to(root)
@@ -108,7 +108,7 @@ def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
         assert not (root / name).exists()
     for file in map(write, ("etc/keys/bundle.pem", "lib/global/bundle.pem")):
         assert not file.stat().st_mode & stat.S_IRWXO
-        with host.as_service():
+        with host.as_service_user():
             assert file.read_bytes() == b"key"
 
 
@@ -117,7 +117,7 @@ def test_the_service_can_read_the_certificate_that_it_must_audit(root: Path) -> 
     words = ["ida", "--config", str(root / "etc/global.toml"), "--out", str(root / "ida")]
     assert CliRunner().invoke(issue_user_command, words).exit_code == 0
     [left] = (root / "lib/global").glob("issued-user-*")
-    with host.as_service():
+    with host.as_service_user():
         assert left.read_bytes()
 
 
@@ -126,11 +126,11 @@ def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
     settings, data_dir = root / "etc/global.toml", root / "lib/global"
     (root / "lib").rename(root / "disk")
     (root / "lib").symlink_to("disk")
-    assert service_of(settings).user_id == SERVICE.pw_uid
+    assert find_service(settings).user_id == SERVICE.pw_uid
     data_dir.rename(root / "away")
     data_dir.symlink_to(root / "etc")
     os.chown(data_dir, SERVICE.pw_uid, SERVICE.pw_gid, follow_symlinks=False)
-    assert service_of(settings).user_id == SERVICE.pw_uid
+    assert find_service(settings).user_id == SERVICE.pw_uid
 
 
 def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
@@ -169,5 +169,5 @@ def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
     assert {each.stat().st_uid for each in (root / "lib").rglob("*")} == {SERVICE.pw_uid}
     assert {each.stat().st_uid for each in (root / "etc").iterdir()} == {0}
     assert stat.S_IMODE(secret.stat().st_mode) == 0o640
-    [loaded] = load_as_service(settings, service_of(settings))[1].findings
+    [loaded] = load_as_service(settings, find_service(settings))[1].findings
     assert loaded.message.endswith("loaded as user nobody")

@@ -18,7 +18,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from controller.auth.methods import API_MODULES
-from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
+from controller.main import EXIT_CONFIG, EXIT_TEMPFAIL, main
 from controller.replica.data_format import DATA_FORMAT
 from souverix.v1 import node_pb2
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
@@ -57,7 +57,7 @@ def test_a_port_in_use_ends_the_process_with_the_address(
         other.bind((host, int(port)))
         other.listen()
         process = start(start_process, laid_out)
-        assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_NOT_NOW
+        assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_TEMPFAIL
     assert f"listen.address {host}:{port} cannot be bound" in process.log()
     assert "Traceback" not in process.log()
 

@@ -11,7 +11,7 @@ from controller import app
 from controller.config.sections import ControllerConfig
 from controller.diagnosis.commands import check_command
 from controller.eventlog.errors import LogRequestRejected
-from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
+from controller.main import EXIT_CONFIG, EXIT_TEMPFAIL, main
 from tests.unit.controller.genesis_files import invoke
 from tests.unit.controller.genesis_files import made as made
 
@@ -45,7 +45,7 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
     assert result.exit_code == EXIT_CONFIG
     assert "log.kind is 'paper'" in result.output
     missing = invoke(command, "--config", made / "nowhere.toml")
-    assert missing.exit_code == (EXIT_NOT_NOW if command == "run" else EXIT_CONFIG)
+    assert missing.exit_code == (EXIT_TEMPFAIL if command == "run" else EXIT_CONFIG)
     assert "nowhere.toml" in missing.output
 
 
@@ -57,7 +57,7 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
             "the event log: the log is of another",
             1,
         ),
-        (OSError(28, "No space left on device"), "No space left", EXIT_NOT_NOW),
+        (OSError(28, "No space left on device"), "No space left", EXIT_TEMPFAIL),
     ],
 )
 def test_a_failure_in_running_is_told_and_is_no_wrong_configuration(

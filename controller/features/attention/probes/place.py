@@ -9,7 +9,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RetirementNotice
-from controller.pki.authority_files import authority_differences
+from controller.pki.authority_files import find_ca_mismatches
 from federation.state.retirement import retirement_of
 from souverix.v1 import attention_pb2
 
@@ -28,7 +28,7 @@ CONFIG_MISMATCH = AttentionKind(
 def probe_settings(context: ProbeContext) -> Iterator[Condition]:
     """Yields the settings of this replica that differ from the log."""
     config, state = context.replica.config, context.replica.state
-    for each in (*find_config_mismatches(config, state), *authority_differences(config, state)):
+    for each in (*find_config_mismatches(config, state), *find_ca_mismatches(config, state)):
         yield Condition(
             CONFIG_MISMATCH,
             context.domain,

@@ -15,7 +15,7 @@ from controller.errors.exceptions import (
     SlowWatcher,
     WriteOutcomeUnknown,
 )
-from controller.errors.status import DEFAULT_RETRY_MS, ERROR_DOMAIN, status_of
+from controller.errors.status import DEFAULT_RETRY_MS, ERROR_DOMAIN, error_to_status
 from controller.eventlog import errors as log_errors
 from federation import errors as core
 
@@ -69,7 +69,7 @@ def retry_ms_of(status: status_pb2.Status) -> int | None:
 def test_error_the_caller_must_act_on_has_its_code_and_no_retry(
     error: Exception, code: grpc.StatusCode, reason: str
 ) -> None:
-    status = status_of(error)
+    status = error_to_status(error)
     assert (code_of(status), info_of(status).reason) == (code, reason)
     assert retry_ms_of(status) is None
 
@@ -86,18 +86,18 @@ def test_error_the_caller_must_act_on_has_its_code_and_no_retry(
 def test_error_that_passes_says_when_to_try_again(
     error: Exception, code: grpc.StatusCode, reason: str
 ) -> None:
-    status = status_of(error)
+    status = error_to_status(error)
     assert (code_of(status), info_of(status).reason) == (code, reason)
     assert retry_ms_of(status) == DEFAULT_RETRY_MS
 
 
 def test_a_replica_that_is_not_the_leader_says_what_to_do_whatever_the_cause() -> None:
-    status = status_of(JournalClosed("the leadership is lost"))
+    status = error_to_status(JournalClosed("the leadership is lost"))
     assert status.message.startswith("the leadership is lost; ask the other addresses")
 
 
 def test_a_malformed_request_names_its_field() -> None:
-    status = status_of(core.InvalidField("name", "is required"))
+    status = error_to_status(core.InvalidField("name", "is required"))
     bad = detail(status, error_details_pb2.BadRequest)
     assert isinstance(bad, error_details_pb2.BadRequest)
     [violation] = bad.field_violations
@@ -112,7 +112,7 @@ def test_every_error_of_the_core_has_a_code_and_a_stable_reason() -> None:
     ]
     assert len(kinds) > 10
     for kind in kinds:
-        info = info_of(status_of(kind("text", domain="d")))
+        info = info_of(error_to_status(kind("text", domain="d")))
         assert info.reason == kind.reason
         assert info.reason.isupper()
         assert (info.domain, dict(info.metadata)) == (ERROR_DOMAIN, {"domain": "d"})
@@ -120,25 +120,25 @@ def test_every_error_of_the_core_has_a_code_and_a_stable_reason() -> None:
 
 def test_service_error_carries_its_own_status() -> None:
     error = ServiceError(Code.OUT_OF_RANGE, "EXPIRED", "list anew", {"token": "t"}, 250)
-    status = status_of(error)
+    status = error_to_status(error)
     assert (code_of(status), status.message) == (Code.OUT_OF_RANGE, "list anew")
     assert (info_of(status).reason, info_of(status).metadata["token"]) == ("EXPIRED", "t")
     assert retry_ms_of(status) == 250
 
 
 def test_status_of_another_controller_is_passed_on_as_it_is() -> None:
-    made = status_of(core.EtagMismatch("read again", subject="policies/p1"))
+    made = error_to_status(core.EtagMismatch("read again", subject="policies/p1"))
     error = ForwardedStatus(made.code, made.message, made.SerializeToString())
-    assert status_of(error) == made
+    assert error_to_status(error) == made
 
 
 def test_status_without_details_is_passed_on_too() -> None:
-    status = status_of(ForwardedStatus(Code.UNAVAILABLE.value[0], "gone", b""))
+    status = error_to_status(ForwardedStatus(Code.UNAVAILABLE.value[0], "gone", b""))
     assert (code_of(status), status.message) == (Code.UNAVAILABLE, "gone")
 
 
 def test_text_of_an_unknown_error_is_not_told() -> None:
-    status = status_of(RuntimeError("password=hunter2"))
+    status = error_to_status(RuntimeError("password=hunter2"))
     assert code_of(status) is Code.INTERNAL
     assert "hunter2" not in status.message
     assert "RuntimeError" in status.message

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from controller.install.replica import check_has_key
+from controller.install.replica import check_key_possession
 from controller.pki.signing_queue import SigningQueue
 from souverix.formats.backup.layout import ORIGIN_LABEL, ORIGIN_PROOF
 from souverix.join.errors import JoinRefused
@@ -25,7 +25,7 @@ def test_a_uri_does_not_prove_where_an_answer_is_from() -> None:
     uri = b"pkcs11:token=a;object=b?module-path=/m.so"
     named = Authority(read_authority_key(uri, None, real.key.public_key()), real.certificates)
     proof = {ORIGIN_PROOF: sign_with_tls_key(real.key, ORIGIN_LABEL + b"r2")}
-    check_has_key(named, proof, b"r2")
+    check_key_possession(named, proof, b"r2")
     for files in ({}, proof):
         with pytest.raises(JoinRefused):
-            check_has_key(named, files, b"r3")
+            check_key_possession(named, files, b"r3")

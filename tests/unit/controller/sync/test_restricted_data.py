@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import DataKept
+from controller.errors.exceptions import DataRestricted
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.fleet.rollouts.runs import Run
@@ -137,7 +137,7 @@ async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
 async def test_kept_data_is_downloaded_only_by_callers_of_the_domain(pair: Tree) -> None:
     replica = pair["zone"].replica
     await keep(pair, BLOBS)
-    with pytest.raises(DataKept, match="user:alice belongs to global"):
+    with pytest.raises(DataRestricted, match="user:alice belongs to global"):
         check_reader(replica, Caller("user:alice", "", issued_by="global"), BLOBS)
     check_reader(replica, Caller("user:alice", "", issued_by="global"), PAYLOADS)
     check_reader(replica, Caller("user:bob", "", issued_by="zone"), BLOBS)
@@ -157,7 +157,7 @@ async def test_a_backup_with_kept_data_is_only_for_callers_of_the_domain(
         caller = Caller("user:alice", "", issued_by=issuer)
         try:
             return bool([reply async for reply in methods.export_backup(request, caller)])
-        except DataKept:
+        except DataRestricted:
             return False
 
     assert await is_given("zone")

@@ -14,9 +14,9 @@ from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_missing
 from controller.fleet.trust import MAX_AUTHORITIES
 from controller.pki.authority_files import (
-    AuthorityFile,
-    authority_differences,
-    read_authorities,
+    CaFile,
+    find_ca_mismatches,
+    read_ca_file,
 )
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
@@ -80,12 +80,12 @@ async def top(tmp_path: Path) -> AsyncIterator[Top]:
 
 async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     before, count = top.known(ROOT), top.statements()
-    file, state = AuthorityFile(ROOT, top.certificates.authority_file(ROOT)), top.replica.state
+    file, state = CaFile(ROOT, top.certificates.authority_file(ROOT)), top.replica.state
     assert before == serials(top.authority(ROOT))
-    assert not list(authority_differences(top.replica.config, state))
+    assert not list(find_ca_mismatches(top.replica.config, state))
     top.keep(ROOT, top.foreign(), top.authority(ROOT))
     await publish_missing(top.replica, top.replica.journal())
-    settings = [each.setting for each in authority_differences(top.replica.config, state)]
+    settings = [each.setting for each in find_ca_mismatches(top.replica.config, state)]
     assert settings == ["trust.certificate_authority"]
     file.path.unlink()
     await publish_missing(top.replica, top.replica.journal())
@@ -93,7 +93,7 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
 
 
 async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: Top) -> None:
-    file = AuthorityFile(ROOT, top.certificates.authority_file(ROOT))
+    file = CaFile(ROOT, top.certificates.authority_file(ROOT))
     zone = authority_below(top.authority(ROOT), "zone", top.now)
     many = [top.authority(ROOT)] * (MAX_AUTHORITIES + 1)
     for said, pem in (
@@ -104,4 +104,4 @@ async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: 
     ):
         write_file(file.path, pem, private=False)
         with pytest.raises(ConfigError, match=f"{file.path.name}.*{said}"):
-            read_authorities(file, top.replica.credentials)
+            read_ca_file(file, top.replica.credentials)

@@ -11,9 +11,9 @@ import pytest
 
 from controller.features.rotation.reconciler import SPARE
 from controller.fleet.trust import trust_of
-from controller.install.join import trust_in
+from controller.install.join import verify_grant
 from controller.install.replica import check_origin
-from controller.pki.authority_files import authority_differences
+from controller.pki.authority_files import find_ca_mismatches
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import join_pb2
 from souverix.client import Refused
@@ -91,7 +91,7 @@ async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_count
         await to_thread(operator.call, WHO_AM_I, domain)
     await tree.until_stragglers(ROOT, {})
     for host in tree.hosts.values():
-        assert not list(authority_differences(host.config, host.replica.state))
+        assert not list(find_ca_mismatches(host.config, host.replica.state))
     entries = tree.hosts[REGION].replica.keys.store.shared.entries
     assert len([name for name in entries if name.startswith(SPARE)]) == 1
 
@@ -159,7 +159,9 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
         request=new_request(key),
         signing_key=Ed25519Signer.generate().public_key,
     )
-    assert trust_in(grant_in(await ask_parent(for_child, request, 0)), for_child, key)[1] == only
+    assert (
+        verify_grant(grant_in(await ask_parent(for_child, request, 0)), for_child, key)[1] == only
+    )
     # So does a replica that joins by files.
     region = tree.hosts[REGION]
     assert region.issuer is not None
