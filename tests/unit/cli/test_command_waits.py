@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from souverix.cli.commands.fleet.command_waits import note_waits
+from souverix.cli.commands.fleet.command_waits import print_delivery_delays
 from souverix.v1 import command_pb2
 
 
@@ -15,7 +15,7 @@ def test_the_warning_names_a_ttl_that_is_over_at_once() -> None:
     command.expire_time.FromMilliseconds(now_ms + 1000)
     wait = command.waits.add(domain="zone", node_count=1, expires_first=True)
     wait.delivery_time.FromMilliseconds(now_ms + 600_000)
-    note_waits(session, command)
+    print_delivery_delays(session, command)
     (warning,) = session.output.warn.call_args.args
     assert "it lives for 1s, until 20" in warning
     assert warning.endswith("with --ttl 15m")

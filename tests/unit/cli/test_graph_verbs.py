@@ -10,7 +10,7 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.commands.fleet.graph_drawing import dot_lines, quoted
+from souverix.cli.commands.fleet.graph_drawing import quote_dot_string, render_dot
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
@@ -120,7 +120,7 @@ STATEMENT = re.compile(rf"  (?:rankdir=LR|{QUOTED}(?: -> {QUOTED})? {ATTRIBUTES}
 
 
 def test_dot_is_well_formed_whatever_names_hold() -> None:
-    lines = list(dot_lines(answer()))
+    lines = list(render_dot(answer()))
     assert lines[0] == "digraph fleet {"
     assert lines[-1] == "}"
     assert all(STATEMENT.fullmatch(line) for line in lines[1:-1]), lines
@@ -129,15 +129,15 @@ def test_dot_is_well_formed_whatever_names_hold() -> None:
 
 @pytest.mark.parametrize("text", [HOSTILE, "\\", '"', "a\nb", "\x1b[31m", "", "\\n"])
 def test_a_quotation_is_ended_by_nothing_in_it(text: str) -> None:
-    assert re.fullmatch(QUOTED, quoted(text))
-    assert all(character.isprintable() for character in quoted(text))
+    assert re.fullmatch(QUOTED, quote_dot_string(text))
+    assert all(character.isprintable() for character in quote_dot_string(text))
 
 
 async def test_dot_is_printed_line_by_line(controller: ScriptedController, serve: Serve) -> None:
     controller.on(graph_pb2.GetGraphRequest, answer())
     address = await serve(controller)
     ran = await ctl("get", "graph", "domains/a1", "--dot", "--server", address)
-    assert ran.out.splitlines() == list(dot_lines(answer()))
+    assert ran.out.splitlines() == list(render_dot(answer()))
 
 
 def _step(**said: Any) -> graph_pb2.WatchGraphResponse:

@@ -11,7 +11,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
-from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import parse_duration, seconds_of
@@ -206,7 +206,7 @@ def retire(session: Session, domain: str, **given: Any) -> None:
     """
     request = domain_pb2.RetireDomainRequest(name=options.full_name("domains/*", domain))
     fill(request, given)
-    warn_of_secrets(session, options.short_name(request.name))
+    warn_about_exposed_secrets(session, options.short_name(request.name))
     if not (given["yes"] or given["validate_only"]):
         dry_run(session, request)
         _confirm_retirement(request.name)

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import confirmation, listing, options, verbs
-from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import fill
@@ -111,7 +111,7 @@ def move(session: Session, **given: Any) -> None:
     preview = confirmation.dry_run(session, request)
     for effect in preview.effects if session.output.is_table or not given["validate_only"] else ():
         session.output.note(effect, "")
-    warn_of_secrets(session, domain)
+    warn_about_exposed_secrets(session, domain)
     if given["validate_only"]:
         present_write(session, preview, "")
         return

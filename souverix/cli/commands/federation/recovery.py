@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import options
-from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
@@ -37,16 +37,19 @@ MEMBER_COLUMNS: Columns = {
     "Retire this controller's domain and its subtree. This cannot be undone. Repeatable.",
     multiple=True,
 )
-@option("--void-writes", "Void what the excluded controllers have sent since the restore.")
-@option("--replace-key", "Replace the domain's key for secrets. Implied by --exclude.")
-@option("--reason TEXT", "The reason, for the audit log. Required without --dry-run.")
-@option("-y --yes", "Do not ask. Without a terminal, this is required.")
+@option(
+    "--void-writes",
+    "Invalidate all events that the excluded controllers have sent since the restore.",
+)
+@option("--replace-key", "Rotate the domain's secret encryption key. Implied by --exclude.")
+@option("--reason TEXT", "Reason to record in the audit log. Required unless --dry-run is set.")
+@option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
 @options.change_options
 def confirm_membership(session: Session, **given: Any) -> None:
-    """Confirm which controllers belong below a restored controller, and end its recovery mode.
+    """Confirm a restored controller's downstream members and exit recovery mode.
 
-    Every controller that stays TRUSTED receives the keys for secrets, including those created after the backup.
-    Preview the members with --dry-run, and compare them with your own records.
+    Every controller that stays TRUSTED receives the secret encryption keys, including keys created after the backup.
+    Preview the members with --dry-run first, and compare them with your own records.
 
     \b
     souverixctl federation confirm-membership --dry-run
@@ -55,26 +58,30 @@ def confirm_membership(session: Session, **given: Any) -> None:
     request = controller_pb2.ConfirmMembershipRequest()
     fill(request, given)
     if not (request.reason or request.validate_only):
-        raise BadInput("a confirmation needs a reason", "add --reason, or preview with --dry-run")
+        raise BadInput(
+            "a reason is required to confirm membership", "add --reason, or preview with --dry-run"
+        )
     reply = dry_run(session, request)
     if session.output.is_table:
         _show_preview(session, reply)
     if reply.unsynced_children:
         session.output.warn(
-            f"no completed sync seen since the restore: {', '.join(reply.unsynced_children)}. Children return the "
-            "retirements and revocations that the backup lacks; wait for those that you trust, unless you have "
-            "exchanged bundles with them"
+            "these children have not completed a sync since the restore: "
+            f"{', '.join(reply.unsynced_children)}. Syncing recovers retirements and revocations that "
+            "are missing from the backup, so wait for the children that you trust, unless you have "
+            "already exchanged bundles with them"
         )
     if reply.lost_exclusion_count:
         session.output.warn(
-            f"the log lacks {counted(reply.lost_exclusion_count, 'exclusion')} from after the backup, so a retired or "
-            "revoked controller may be listed as TRUSTED; let more children sync, or exclude it again"
+            f"the event log is missing {counted(reply.lost_exclusion_count, 'exclusion')} made after "
+            "the backup, so a retired or revoked controller may be listed as TRUSTED; wait for more "
+            "children to sync, or exclude that controller again"
         )
     for controller in request.exclude:
-        warn_of_secrets(session, controller)
+        warn_about_exposed_secrets(session, controller)
     if not request.validate_only:
         if not given["yes"]:
-            _ask()
+            _prompt_for_confirmation()
             request.etag = reply.etag
         reply = session.connection.call(request)
     done = "membership confirmed" + ("; recovery mode ended" if reply.recovery_mode else "")
@@ -86,7 +93,7 @@ def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipRes
     if preview.HasField("restore_time"):
         parts.append(f"restore detected at {format_time(preview.restore_time)}")
     session.output.line(*parts, f"etag {preview.etag}")
-    show_table(session, MEMBER_COLUMNS, preview.members, "no controllers below this one")
+    show_table(session, MEMBER_COLUMNS, preview.members, "no downstream controllers")
     for loss in preview.losses:
         session.output.line(f"not recovered: {loss.resource}: {loss.message}")
         session.output.line(f"  next: {loss.fix}")
@@ -94,14 +101,13 @@ def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipRes
         session.output.line(f"not recovered: {preview.omitted_loss_count} more")
 
 
-def _ask() -> None:
-    """Raises `click.Abort` if the answer is no, and `BadInput` if there is no terminal to ask on."""
+def _prompt_for_confirmation() -> None:
+    """Prompts for confirmation. Raises `click.Abort` if the user declines, or `BadInput` without a terminal."""
     if not sys.stdin.isatty():
         raise BadInput(
-            "a confirmation cannot be undone, and there is no terminal to ask on; nothing was changed",
-            "add --yes to confirm it",
+            "this operation cannot be undone and requires confirmation, but stdin is not a terminal; "
+            "nothing was changed",
+            "add --yes to confirm",
         )
-    question = (
-        "Every trusted controller that is not excluded will receive the keys for secrets. Continue?"
-    )
+    question = "Every trusted controller that is not excluded will receive the secret encryption keys. Continue?"
     click.confirm(question, abort=True, err=True)

@@ -1,4 +1,4 @@
-"""The replicas of the controller that is asked."""
+"""Commands that list and remove a controller's replicas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_availability
 from souverix.v1 import replica_pb2
 
-REPLICAS: Columns = {
+REPLICA_COLUMNS: Columns = {
     "REPLICA": "id",
     "LEADER": lambda replica: (
         ("yes" if replica.is_leader else "no") if replica.liveness else "unknown"
@@ -24,22 +24,24 @@ REPLICAS: Columns = {
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",
-    "LACKS CONTENT": "missing_content",
+    "MISSING CONTENT": "missing_content",
 }
 
 
 @verbs.get.command("replicas")
 @listing.options(replica_pb2.ListReplicasRequest)
 def list_replicas(session: Session, **given: Any) -> None:
-    """List the replicas of the controller that you ask, with their status and the remaining fault tolerance.
+    """List the controller's replicas with their status and the remaining fault tolerance.
 
-    A replica that is stopped, hung or cannot reach etcd is listed as DOWN until it recovers or is deleted. LACKS
-    CONTENT says why a replica is not known to have all blobs and payloads of the replica that answers.
+    A replica that is stopped, hung or unable to reach etcd is listed as DOWN until it recovers or is deleted. MISSING
+    CONTENT explains why a replica may not have all the blobs and payloads stored on the responding replica.
 
     \b
     souverixctl get replicas
     """
-    reply = send_list(session, replica_pb2.ListReplicasRequest(), given, REPLICAS, "no replicas")
+    reply = send_list(
+        session, replica_pb2.ListReplicasRequest(), given, REPLICA_COLUMNS, "no replicas"
+    )
     if session.output.is_table:
         session.output.note(format_availability(reply))
 
@@ -48,9 +50,9 @@ def list_replicas(session: Session, **given: Any) -> None:
 @click.argument("replica", metavar="REPLICA")
 @reason_of_calls
 def delete_replica(session: Session, **given: Any) -> None:
-    """Remove a replica that is stopped for good. Agents and children forget its addresses.
+    """Remove a permanently stopped replica. Agents and child controllers stop using its addresses.
 
-    Its disk still has the keys of the controller. Erase it, or replace the keys.
+    The replica's disk still contains the controller's keys. Erase the disk or rotate the keys.
 
     \b
     souverixctl delete replica r2

@@ -1,4 +1,4 @@
-"""Lists the secrets of domains, and says which of them a controller can read when it leaves."""
+"""Lists secrets, and warns about the secrets that a departing controller can still decrypt."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ COLUMNS: Columns = {
 @options.scope_options
 @listing.options(secret_pb2.ListSecretsRequest)
 def list_secrets(session: Session, **given: Any) -> None:
-    """List the secret fields of policies and rollouts, without their values.
+    """List the secret fields in policies and rollouts. Values are not shown.
 
-    If the key of a secret is replaced, a controller that was retired, revoked or moved may be able to read it.
-    If KEY LOST is unknown, ask the controller of the secret's domain.
+    KEY REPLACED marks a secret encrypted with an old key, which a retired, revoked or moved controller may still have.
+    If KEY LOST is unknown, query the controller of the secret's domain.
 
     \b
     souverixctl get secrets --domain region-a
@@ -36,20 +36,23 @@ def list_secrets(session: Session, **given: Any) -> None:
     listing.send_list(session, secret_pb2.ListSecretsRequest(), given, COLUMNS, "no secrets")
 
 
-def warn_of_secrets(session: Session, leaving: str) -> None:
-    """Names the secrets whose keys a domain or a controller takes along. Call it before it leaves."""
-    request = secret_pb2.ListSecretsRequest(readable_by=leaving)
+def warn_about_exposed_secrets(session: Session, departing_id: str) -> None:
+    """Warns about the secrets that a domain or controller can decrypt. Call before retiring, revoking or moving it."""
+    request = secret_pb2.ListSecretsRequest(readable_by=departing_id)
     try:
         secrets = listing.fetch_list(session, request, 0).secrets
-    except Refused as error:  # This must not keep anybody from locking a controller out.
-        session.output.warn(f"it is unknown which secrets {leaving} can read: {error.message}")
+    except Refused as error:  # A failed lookup must not prevent locking out a controller.
+        session.output.warn(
+            f"failed to list the secrets that {departing_id} can read: {error.message}"
+        )
         return
     for secret in secrets:
         session.output.warn(
-            f"{leaving} may still read the secret {secret.field} of {secret.resource}"
+            f"{departing_id} may still be able to read secret {secret.field} in {secret.resource}"
         )
     if secrets:
         session.output.note(
-            "once it has left, the keys are replaced: then give these secrets new values, unless you trust it. Domains "
-            "in which you have no role may have more; see: souverixctl get secrets"
+            f"the encryption keys are rotated after this change; unless you trust {departing_id}, change "
+            "these secrets afterwards. Domains where you have no role may contain more affected "
+            "secrets; see: souverixctl get secrets"
         )

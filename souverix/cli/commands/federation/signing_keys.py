@@ -1,4 +1,4 @@
-"""Signing keys and unapplied batches: register and revoke controllers, manage their keys, accept or discard events."""
+"""Commands that register and revoke controllers, manage signing keys, and accept or discard unapplied events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.authority import autonomy_and_sync_options
 from souverix.cli.commands.federation.bundle import parse_public_key
 from souverix.cli.commands.federation.peers import group
-from souverix.cli.commands.federation.secrets import warn_of_secrets
+from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
@@ -23,7 +23,7 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_CHAIN, MAX_PEM_BYTES, parse_pem, to_der
 from souverix.v1 import controller_pb2, domain_pb2, signing_key_pb2
 
-BATCHES: Columns = {
+BATCH_COLUMNS: Columns = {
     "NAME": "name",
     "EVENTS": lambda batch: f"{batch.first_sequence}-{batch.last_sequence}",
     **columns_of("state", "reason"),
@@ -48,18 +48,18 @@ BATCHES: Columns = {
 )
 @option(
     "--parent DOMAIN",
-    "The parent domain. Default: the domain of the called controller.",
+    "The parent domain. Default: this controller's domain.",
     "spec__parent",
 )
-@option("--controller ID", "Id of the child controller. Default: DOMAIN-control.")
+@option("--controller ID", "ID of the child controller. Default: DOMAIN-control.")
 @option(
     "--level",
-    "Authority level: regional for a region, autonomous for a zone that syncs only by files. Default: local.",
+    "Authority level: regional for a region, or autonomous for an air-gapped zone. Default: local.",
     type=click.Choice(["regional", "local", "autonomous"]),
 )
 @option(
     "--kind",
-    "Kind of the domain. Default: follows from the level.",
+    "Domain kind. Default: derived from --level.",
     "spec__kind",
     type=options.EnumChoice(domain_pb2.DomainKind),
 )
@@ -87,12 +87,12 @@ def register_child(session: Session, ca_cert: Path | None, **given: Any) -> None
 
 
 @group.command("rotate-key")
-@option("--dry-run", "Check the request, but change nothing.", "validate_only")
+@option("--dry-run", "Validate the request without changing anything.", "validate_only")
 def rotate_key(session: Session, **given: Any) -> None:
-    """Replace the signing key of the controller that you ask. There is no interruption.
+    """Rotate the controller's signing key without downtime.
 
-    The controller creates the new key, unless one is prepared beside the present key. All its replicas get it,
-    and nobody else.
+    The controller generates the new key, unless one has been staged next to the current key. The new key is shared only
+    with the controller's own replicas.
 
     \b
     souverixctl federation rotate-key
@@ -110,34 +110,33 @@ def rotate_key(session: Session, **given: Any) -> None:
 @options.required_reason_option
 @option(
     "--void-since TIME",
-    "Events received at or after this time are void: a time, or a DURATION ago. Default: everything in effect"
-    " here stays valid.",
+    "Invalidate events received at or after this time, given as a timestamp or a relative duration "
+    "such as 6h. Default: events that are already applied stay valid.",
     type=time_ago,
 )
 @option(
     "--public-key KEY",
-    "New public key of the controller. Default: none yet (see grant-key).",
+    "New public key for the revoked controller. You can also grant one later with grant-key.",
     "public_key",
     type=parse_public_key,
 )
 @options.write_options
 def revoke_controller(session: Session, controller: str, **given: Any) -> None:
-    """Revoke the streams of a controller below. Its later events are void everywhere, and its keys are no longer
-    accepted.
+    """Revoke a downstream controller's signing keys and event streams.
 
-    The controller can continue as a new incarnation, with a newly granted key. Only the master-of-record of the parent
-    of its domain may revoke its streams.
+    All controllers treat its subsequent events as invalid. The revoked controller can resume as a new incarnation once
+    it is granted a new key. Only the master-of-record of its parent domain can revoke it.
 
     \b
     souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h
     """
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
-    warn_of_secrets(session, controller)
+    warn_about_exposed_secrets(session, controller)
     reply = send(session, request, given)
     streams, events = reply.stream_count, reply.voided_event_count
-    done = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} void"
+    done = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} invalidated"
     if given["validate_only"]:
-        session.output.note(f"this would be the result: {done}")
+        session.output.note(f"dry run result: {done}")
     present_write(session, reply, done)
 
 
@@ -147,7 +146,8 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
 @options.reason_option
 @options.write_options
 def grant_key(session: Session, **given: Any) -> None:
-    """Grant a signing key to a controller below. If its streams were revoked, the key is for its next incarnation.
+    """Grant a signing key to a downstream controller. For a revoked controller, the key applies to its next
+    incarnation.
 
     \b
     souverixctl federation grant-key edge-zone-a1-control 3b6a...
@@ -160,13 +160,15 @@ def grant_key(session: Session, **given: Any) -> None:
 @options.scope_options
 @listing.options(controller_pb2.ListUnappliedBatchesRequest)
 def list_unapplied(session: Session, **given: Any) -> None:
-    """List received events that have no effect, and why. They are pending, quarantined, refused or void.
+    """List received event batches that have not been applied.
+
+    Each batch is shown with the reason why it is pending, quarantined, rejected or invalidated.
 
     \b
     souverixctl get unapplied-batches --domain edge-zone-a1
     """
     request = controller_pb2.ListUnappliedBatchesRequest()
-    send_list(session, request, given, BATCHES, "all received events are in effect")
+    send_list(session, request, given, BATCH_COLUMNS, "all received events have been applied")
 
 
 @group.command("accept-batch")
@@ -174,12 +176,14 @@ def list_unapplied(session: Session, **given: Any) -> None:
 @options.required_reason_option
 @options.write_options
 def accept_batch(session: Session, **given: Any) -> None:
-    """Accept received events that have no effect. Their signing key was not valid. They then take effect everywhere.
+    """Accept an event batch that was not applied because its signing key was invalid.
+
+    The events then take effect on all controllers.
 
     \b
     souverixctl federation accept-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason checked
     """
-    _decide(session, "ACCEPT", given)
+    _send_batch_decision(session, "ACCEPT", given)
 
 
 @group.command("discard-batch")
@@ -187,15 +191,15 @@ def accept_batch(session: Session, **given: Any) -> None:
 @options.required_reason_option
 @options.write_options
 def discard_batch(session: Session, **given: Any) -> None:
-    """Discard received events that have no effect. They never take effect; later events of their stream can.
+    """Permanently discard an unapplied event batch. Later events in the same stream can still be applied.
 
     \b
     souverixctl federation discard-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason forged
     """
-    _decide(session, "DISCARD", given)
+    _send_batch_decision(session, "DISCARD", given)
 
 
-def _decide(session: Session, decision: str, option_values: dict[str, Any]) -> None:
+def _send_batch_decision(session: Session, decision: str, option_values: dict[str, Any]) -> None:
     request = controller_pb2.DecideUnappliedBatchRequest(decision=f"BATCH_DECISION_{decision}")
     reply = send(session, request, option_values)
     present_write(session, reply, f"{option_values['name']} {decision.lower()}ed")

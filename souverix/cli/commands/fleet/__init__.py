@@ -1,1 +1,1 @@
-"""Commands about nodes and what they run."""
+"""Commands for nodes and their software."""

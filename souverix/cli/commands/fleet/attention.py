@@ -1,7 +1,4 @@
-"""The attention queue: what needs attention first, and which items are acknowledged or snoozed.
-
-The controller computes the scores.
-"""
+"""Commands that list, acknowledge and snooze attention items. The controller computes the scores that rank them."""
 
 from __future__ import annotations
 
@@ -26,37 +23,37 @@ from souverix.settings.options import option
 from souverix.v1 import attention_pb2
 
 
-def _kind(item: attention_pb2.AttentionItem) -> str:
+def _format_kind(item: attention_pb2.AttentionItem) -> str:
     return options.plain(enum_field_name(item, "kind"))
 
 
-def _state(item: attention_pb2.AttentionItem) -> Cell:
-    """Returns the state, and who set it: "ACKNOWLEDGED by user:alice". Says so if the item may be outdated."""
-    by = f" by {item.mark_principal}" if item.mark_principal else ""
-    staleness = " (as last known)" if item.HasField("unreachable_since_time") else ""
-    return coloured(f"{enum_field_name(item, 'state')}{by}{staleness}")
+def _format_state(item: attention_pb2.AttentionItem) -> Cell:
+    """Formats an item's state, such as "ACKNOWLEDGED by user:alice", with a marker if the item may be stale."""
+    principal_suffix = f" by {item.mark_principal}" if item.mark_principal else ""
+    staleness = " (may be stale)" if item.HasField("unreachable_since_time") else ""
+    return coloured(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
 
 
-def _nodes(item: attention_pb2.AttentionItem) -> str:
-    """Returns the number of nodes: "3 of 40" if only some match the filter."""
-    is_part = 0 < item.matching_node_count < item.node_count
-    return f"{item.matching_node_count} of " * is_part + str(item.node_count or "")
+def _format_node_count(item: attention_pb2.AttentionItem) -> str:
+    """Formats the affected node count, as "3 of 40" if only some of the nodes match the filter."""
+    is_partial_match = 0 < item.matching_node_count < item.node_count
+    return f"{item.matching_node_count} of " * is_partial_match + str(item.node_count or "")
 
 
 COLUMNS: Columns = {
     Minor("SCORE"): lambda item: f"{item.score:.4g}",
     "SEVERITY": "severity",
-    "KIND": _kind,
+    "KIND": _format_kind,
     Minor("DOMAIN"): "domain",
     Key("RESOURCE"): "resource",
-    Minor("NODES"): _nodes,
+    Minor("NODES"): _format_node_count,
     Minor("AGE"): "since",
-    "STATE": _state,
+    "STATE": _format_state,
     Key("ITEM"): "id",
     **columns_of("cause", "next_step"),
 }
 
-ITEMS = Resource(
+ATTENTION_ITEMS = Resource(
     message=attention_pb2.AttentionItem,
     noun="attention item",
     plural="attention items",
@@ -65,40 +62,44 @@ ITEMS = Resource(
     metavar="ITEM",
     example="0123456789abcdef",
 )
-ITEMS.add_describe("They include examples, the parts of its score, and who acknowledged it.")
-add_wait(ITEMS, "delete")
+ATTENTION_ITEMS.add_describe(
+    "This includes examples, a score breakdown, and who acknowledged the item."
+)
+add_wait(ATTENTION_ITEMS, "delete")
 
 
 @verbs.get.command("attention")
-@ITEMS.optional_argument
+@ATTENTION_ITEMS.optional_argument
 @options.scope_options
 @option(
     "--kind",
-    "Only this kind. Repeatable.",
+    "Filter by kind. Repeatable.",
     "kinds",
     multiple=True,
     type=options.EnumChoice(attention_pb2.AttentionKind),
 )
 @option(
     "--state",
-    "Only items in this state. Repeatable. Default: open.",
+    "Filter by state. Repeatable. Default: open.",
     "states",
     multiple=True,
     type=options.EnumChoice(attention_pb2.AttentionState),
 )
-@option("--min-score SCORE", "Only items with at least this score.", type=click.FloatRange(min=0))
+@option(
+    "--min-score SCORE", "Show only items with at least this score.", type=click.FloatRange(min=0)
+)
 @projections.node_options()
 @projections.window_options()
-# As many items as fit on a screen.
+# The default limit fits on one screen.
 @listing.options(attention_pb2.ListAttentionItemsRequest, limit=20, of_nodes=True)
 def get_attention(session: Session, name: str, **given: Any) -> None:
-    """List what needs attention, highest score first, or show one item.
+    """List attention items by descending score, or show one.
 
-    Items are about drift, lost nodes and controllers, conflicts, failed commands and more. An item disappears when its
-    cause ends. To show that somebody takes care of it, use `set attention`.
+    Attention items report problems such as drift, unreachable nodes and controllers, conflicts and failed commands. An
+    item disappears when its cause is resolved. Use `set attention` to acknowledge an item that you are working on.
 
-    NEXT STEP is a command that you can run. An item about the link to another controller belongs to the domain of the
-    controller that reports it.
+    NEXT STEP suggests a command to run. An item about a link between controllers belongs to the reporting controller's
+    domain.
 
     \b
     souverixctl get attention
@@ -107,10 +108,10 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     souverixctl get attention --domain edge-zone-a1 --as-of 2h
     souverixctl get attention --watch -o json
     """
-    if name and not ITEMS.watches_one(given):
+    if name and not ATTENTION_ITEMS.watches_one(given):
         if given["as_of_time"]:
-            raise BadInput("a name and --until cannot be combined", "remove one of them")
-        get_reply, item = ITEMS.fetch(session, name)
+            raise BadInput("--until cannot be combined with an item name", "DROPHINT")
+        get_reply, item = ATTENTION_ITEMS.fetch(session, name)
         present_rows(session, get_reply, COLUMNS, [item])
         return
     request = attention_pb2.ListAttentionItemsRequest()
@@ -118,16 +119,18 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     if session.output.is_table:
         if not reply.complete:
             session.output.note(
-                "the controller has not checked everything yet; items may be missing or outdated"
+                "the controller has not finished evaluating the fleet; items may be missing or stale"
             )
         if reply.unknown_kinds:
             kinds = (
                 enum_name(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
             )
-            session.output.note(f"not known of the past: {', '.join(map(options.plain, kinds))}")
+            session.output.note(
+                f"these kinds are not available in a point-in-time view: {', '.join(map(options.plain, kinds))}"
+            )
 
 
-#: The confirmation message for each new state of an item.
+#: Confirmation messages, keyed by the item's new state.
 _STATE_MESSAGES = {
     "acknowledged": "acknowledged",
     "snoozed": "snoozed until {}",
@@ -136,7 +139,7 @@ _STATE_MESSAGES = {
 
 
 @verbs.set_.command("attention")
-@ITEMS.argument
+@ATTENTION_ITEMS.argument
 @option(
     "--state",
     "The new state.",
@@ -145,19 +148,20 @@ _STATE_MESSAGES = {
 )
 @option(
     "--duration DURATION",
-    "How long it is snoozed, such as 2h; at most 30d.",
+    "How long to snooze the item, such as 2h. Maximum: 30d.",
     "snooze",
     type=parse_duration,
 )
 @option(
-    "--reason TEXT", "What is being done, or why it can wait. Required unless the state is open."
+    "--reason TEXT",
+    "Reason for acknowledging or snoozing the item. Required unless --state is open.",
 )
 @options.change_options
 def set_attention(session: Session, **given: Any) -> None:
     """Acknowledge, snooze or reopen an attention item.
 
-    An acknowledged item is hidden until it gets worse, affects more nodes, or its cause occurs again. A snoozed item is
-    hidden for some time, and then listed again if its cause still exists.
+    An acknowledged item is hidden until it worsens, affects more nodes, or recurs. A snoozed item is hidden for the
+    given duration and then reappears if it is still unresolved.
 
     \b
     souverixctl set attention 0123456789abcdef --state acknowledged --reason "technician is on the way"
@@ -167,12 +171,13 @@ def set_attention(session: Session, **given: Any) -> None:
     state, snooze = given["state"], given["snooze"]
     if state != "open" and not given["reason"]:
         raise BadInput(
-            f"--state {state} needs --reason", "say what is being done, or why it can wait"
+            f"--state {state} requires --reason",
+            "describe the work in progress, or why the item can wait",
         )
     if state != "snoozed" and snooze is not None:
-        raise BadInput("--duration works only with --state snoozed", "remove it")
+        raise BadInput("--duration requires --state snoozed", "DROPHINT")
     if state == "snoozed" and (snooze is None or seconds_of(snooze) <= 0):
-        raise BadInput("--duration is missing or zero", "give a duration such as 2h")
+        raise BadInput("--state snoozed requires a positive --duration, such as 2h", "DROPHINT")
     reply = send(session, attention_pb2.MarkAttentionItemRequest(), given)
     done = _STATE_MESSAGES[state].format(format_time(reply.item.mark.snooze_until))
-    present_write(session, reply, f"{_kind(reply.item)} of {reply.item.resource} {done}")
+    present_write(session, reply, f"{_format_kind(reply.item)} of {reply.item.resource} {done}")

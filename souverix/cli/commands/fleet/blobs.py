@@ -1,4 +1,4 @@
-"""Downloads of blobs. A file is written only after it matches its digest."""
+"""Downloads blobs. The output file is created only after the content matches its digest."""
 
 from __future__ import annotations
 
@@ -22,34 +22,36 @@ from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
-_DIGEST = re.compile("sha256:[0-9a-f]{64}")
-# The largest known SBOMs have several hundred MiB.
+_DIGEST_PATTERN = re.compile("sha256:[0-9a-f]{64}")
+# The largest known SBOMs are several hundred MiB.
 MAX_BLOB_BYTES = 1024 * 1024 * 1024
-# Consecutive streams without new data, before the download fails.
-MAX_BREAKS = 3
+# A download fails after this many consecutive attempts that receive no data.
+MAX_STALLED_ATTEMPTS = 3
 
 
-@verbs.get.command("blob", short_help="Download a package list, an SBOM or another blob of a node.")
+@verbs.get.command("blob", short_help="Download a node's package list, SBOM or other blob.")
 @click.argument("source", metavar="DIGEST|NODE")
 @option(
     "--name NAME",
-    "Name of the blob in the node's inventory, such as packages. Default: the only one.",
+    "Name of the blob in the node's inventory, such as packages. Optional if the node has only one blob.",
 )
 @options.out_option
 @options.replace_option
 @listing.options(formats=())
 @options.reason_of_calls
 def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
-    """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
+    """Download and verify a blob, identified by digest or by its name in a node's inventory.
 
-    The file is written only after the whole blob matches its digest. Exit code 8: it does not match.
+    If the content does not match its digest, nothing is written and the exit code is 8.
 
     \b
     souverixctl get blob a1-gw-1 --name packages --out packages.json
     souverixctl get blob sha256:9f86d0… --out sbom.json
     """
-    digest = source if source.startswith("sha256:") else _digest_at(session, source, name)
-    save(
+    digest = (
+        source if source.startswith("sha256:") else _find_node_blob_digest(session, source, name)
+    )
+    download_to_path(
         session,
         node_pb2.DownloadBlobRequest(digest=digest),
         path,
@@ -59,20 +61,20 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
     )
 
 
-def _digest_at(session: Session, id: str, name: str | None) -> str:
+def _find_node_blob_digest(session: Session, id: str, name: str | None) -> str:
     _, node = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
     blobs = node.inventory.blobs
-    matches = [each for each in blobs if name in (None, each.name)]
+    matches = [blob for blob in blobs if name in (None, blob.name)]
     if len(matches) != 1:
-        names = ", ".join(each.name for each in blobs) or "none"
+        names = ", ".join(blob.name for blob in blobs) or "none"
         raise BadInput(
             f"node {id} has {len(matches)} blobs{f' called {name}' if name else ''}",
-            f"choose one with --name; the node has: {names}",
+            f"select a blob with --name; available blobs: {names}",
         )
     return str(matches[0].digest)
 
 
-def save(
+def download_to_path(
     session: Session,
     request: Any,
     path: str,
@@ -80,70 +82,91 @@ def save(
     max_bytes: int,
     stream: Callable[[Any], Iterator[Any]],
 ) -> None:
-    """Downloads what a request names by its `digest`, and writes it once it is verified; "-" is stdout.
+    """Downloads and verifies content, then writes it to a file or stdout.
 
-    `stream` makes the call. Raises BadInput, NotIntact.
+    Args:
+        session: The CLI session.
+        request: A download request with `digest` and `offset` fields.
+        path: The output path, or "-" for stdout.
+        replace: Whether to overwrite an existing file.
+        max_bytes: The largest download to accept.
+        stream: Sends the request and yields the response chunks.
+
+    Raises:
+        BadInput: If the digest is malformed, or the file exists and `replace` is false.
+        NotIntact: If the content does not match the digest.
     """
     digest = request.digest
-    if not _DIGEST.fullmatch(digest):
+    if not _DIGEST_PATTERN.fullmatch(digest):
         raise BadInput(
-            f"{digest!r} is not a digest", "write sha256: and 64 lower-case hexadecimal digits"
+            f"invalid digest {digest!r}", "use sha256: followed by 64 lowercase hexadecimal digits"
         )
     if path == "-":
         with TemporaryFile() as buffer:
-            fetch(session, request, buffer, max_bytes, stream)
+            download_and_verify(session, request, buffer, max_bytes, stream)
             buffer.seek(0)
             copyfileobj(buffer, sys.stdout.buffer)
         return
-    advice = "choose another --out, or replace the file with --replace"
+    advice = "choose a different path with --out, or overwrite the file with --replace"
     with create_file_atomically(Path(path), replace=replace, advice=advice) as file:
-        fetch(session, request, file, max_bytes, stream)
+        download_and_verify(session, request, file, max_bytes, stream)
     session.output.note(f"{digest} verified and written to {path}")
 
 
-def fetch(
+def download_and_verify(
     session: Session,
     request: Any,
     file: IO[bytes],
     max_bytes: int,
     stream: Callable[[Any], Iterator[Any]],
 ) -> None:
-    """Downloads to `file`, and resumes after a broken stream. Raises ClientError and NotIntact."""
+    """Downloads content into `file`, resuming interrupted streams, and verifies its digest.
+
+    `stream` sends `request` and yields the response chunks. Raises ClientError if the download stalls or exceeds
+    `max_bytes`, and NotIntact if the content is corrupt.
+    """
     digest = request.digest
     hasher = hashlib.sha256()
-    received = 0
+    received_bytes = 0
     size_bytes: int | None = None
-    stalls = 0
+    stalled_attempts = 0
     with session.output.progress() as progress:
         task = progress.add_task(digest[:19], total=None)
-        while size_bytes is None or received < size_bytes:
-            before = received
+        while size_bytes is None or received_bytes < size_bytes:
+            start_offset = received_bytes
             try:
-                request.offset = received
-                for piece in stream(request):
-                    size_bytes = piece.size_bytes
-                    if piece.offset != received or received + len(piece.data) > size_bytes:
-                        raise NotIntact(f"{digest}: the parts of the value do not match")
+                request.offset = received_bytes
+                for chunk in stream(request):
+                    size_bytes = chunk.size_bytes
+                    if (
+                        chunk.offset != received_bytes
+                        or received_bytes + len(chunk.data) > size_bytes
+                    ):
+                        raise NotIntact(
+                            f"failed to download {digest}: received a chunk with an unexpected offset or size"
+                        )
                     if size_bytes > max_bytes:
                         raise ClientError(
-                            f"{digest} has {size_bytes} bytes; the maximum is {max_bytes}"
+                            f"{digest} is too large to download: {size_bytes} bytes (limit {max_bytes})"
                         )
-                    hasher.update(piece.data)
-                    file.write(piece.data)
-                    received += len(piece.data)
-                    progress.update(task, total=size_bytes, completed=received)
+                    hasher.update(chunk.data)
+                    file.write(chunk.data)
+                    received_bytes += len(chunk.data)
+                    progress.update(task, total=size_bytes, completed=received_bytes)
             except Refused as refused:
                 if not refused.is_retryable_elsewhere or (
-                    received == before and stalls + 1 >= MAX_BREAKS
+                    received_bytes == start_offset and stalled_attempts + 1 >= MAX_STALLED_ATTEMPTS
                 ):
                     raise
-            stalls = stalls + 1 if received == before else 0
-            if size_bytes == 0 or (size_bytes is not None and received == size_bytes):
+            stalled_attempts = stalled_attempts + 1 if received_bytes == start_offset else 0
+            if size_bytes == 0 or (size_bytes is not None and received_bytes == size_bytes):
                 break
-            if stalls >= MAX_BREAKS:
-                raise ClientError(f"{digest}: the controller stops the download at byte {received}")
+            if stalled_attempts >= MAX_STALLED_ATTEMPTS:
+                raise ClientError(
+                    f"failed to download {digest}: the controller repeatedly closed the stream at byte {received_bytes}"
+                )
     if f"sha256:{hasher.hexdigest()}" != digest:
         raise NotIntact(
             f"the downloaded data does not match {digest}",
-            "nothing was written; download it from another controller",
+            "nothing was written; try downloading from another controller",
         )

@@ -1,6 +1,6 @@
-"""Components of nodes: which nodes run a component, how a node's SBOMs changed, and hardware batches.
+"""Commands that find nodes by package, vulnerability or verification status, and show a node's SBOM history.
 
-Every answer also shows what is unknown.
+Results always report how much data is unknown, so that missing data is not mistaken for a clean result.
 """
 
 from __future__ import annotations
@@ -24,34 +24,38 @@ from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
-#: Package URLs shown for a node; `-o json` has all of them.
-PURLS_SHOWN = 3
+#: The maximum number of package URLs per table row. `-o json` includes all of them.
+MAX_PURLS_SHOWN = 3
 
-#: Stands for the host among the names of components.
-HOST = "(host)"
-
-
-def _deciding(node: artifact_pb2.NodeExposure) -> list[artifact_pb2.ComponentExposure]:
-    """Returns the host and the components that give a node its exposure."""
-    return [each for each in node.components if each.exposure == node.exposure]
+#: The placeholder shown instead of a component name for the host itself.
+HOST_LABEL = "(host)"
 
 
-def _runs(node: artifact_pb2.NodeExposure) -> str:
-    """Lists the first packages. One source package can produce many."""
-    purls = list(dict.fromkeys(p for each in _deciding(node) for p in each.purls))
-    more = len(purls) - PURLS_SHOWN
-    return ", ".join(purls[:PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+def _find_exposure_sources(node: artifact_pb2.NodeExposure) -> list[artifact_pb2.ComponentExposure]:
+    """Returns the components, including the host, that determine a node's overall exposure."""
+    return [component for component in node.components if component.exposure == node.exposure]
 
 
-AFFECTED: Columns = {
+def _format_packages(node: artifact_pb2.NodeExposure) -> str:
+    """Formats the first few matching packages. A single source package can produce many matches."""
+    purls = list(
+        dict.fromkeys(p for component in _find_exposure_sources(node) for p in component.purls)
+    )
+    more = len(purls) - MAX_PURLS_SHOWN
+    return ", ".join(purls[:MAX_PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+AFFECTED_NODE_COLUMNS: Columns = {
     **columns_of("node", "domain", "exposure"),
-    "IN": lambda node: ", ".join(each.component or HOST for each in _deciding(node)),
-    "RUNS": _runs,
+    "COMPONENTS": lambda node: ", ".join(
+        component.component or HOST_LABEL for component in _find_exposure_sources(node)
+    ),
+    "PACKAGES": _format_packages,
     "SBOM AGE": "sbom_time",
     "HOST SBOM": "sbom_digest",
 }
-VERSIONS: Columns = {
-    "OF": lambda version: version.component or HOST,
+SBOM_COLUMNS: Columns = {
+    "COMPONENT": lambda version: version.component or HOST_LABEL,
     "SBOM": "digest",
     "STATE": lambda version: version.reason or word(version, "state"),
     "PACKAGES": "component_count",
@@ -60,31 +64,32 @@ VERSIONS: Columns = {
     "OBSERVED": "observe_time",
     "RECORDED": "record_time",
 }
-CHANGES = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
+PACKAGE_CHANGE_COLUMNS = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
 
 
-@verbs.get.command("affected-nodes", short_help="List the nodes with a package or a vulnerability.")
+@verbs.get.command("affected-nodes", short_help="List nodes that have a package or vulnerability.")
 @click.argument("purl", metavar="PACKAGE|VULNERABILITY")
 @click.argument("version_range", metavar="[RANGE]", default="")
 @options.scope_options
-@option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
+@option("--unknown", "Also list nodes whose exposure is unknown.", "include_unknown")
 @suppressed_option
 @projections.node_options()
-@projections.window_options(no_past="`souverixctl get sboms NODE` shows what one node had before")
+@projections.window_options(
+    no_past="use `souverixctl get sboms NODE` to see a node's earlier SBOMs"
+)
 @listing.options(artifact_pb2.FindAffectedNodesRequest, of_nodes=True)
 def get_affected_nodes(session: Session, **given: Any) -> None:
-    """List the nodes that have a package in a range of versions, on the host or in a release that they run. Without
-    RANGE, in any version.
+    """List nodes that have a package or vulnerability, either on the host or in a running release.
 
-    PACKAGE is a name, or a package URL such as pkg:deb/debian/openssl?distro=debian-12. Packages that are built from a
-    source package of this name are found too. Write RANGE as advisories do: '<3.0.11-1', '>=4.0 <4.17.20',
-    '[2.0,2.17.1)', or a vers URI.
+    PACKAGE is a name or a package URL such as pkg:deb/debian/openssl?distro=debian-12. It also matches packages built
+    from a source package with that name. RANGE uses the same syntax as advisories: '<3.0.11-1', '>=4.0 <4.17.20',
+    '[2.0,2.17.1)', or a vers URI. Without RANGE, every version matches.
 
-    VULNERABILITY is a CVE id, or the id of an advisory. The controller's feeds then give the packages and ranges. If no
-    feed has the id, all nodes are unknown.
+    VULNERABILITY is a CVE or advisory ID. The affected packages and ranges are looked up in the controller's feeds. If
+    no feed contains the ID, all nodes are reported as unknown.
 
-    A node counts as unknown, never as safe, if its host or a component has no SBOM, if an SBOM does not cover this kind
-    of package, or if the versions cannot be compared. The exit code is 0 whether nodes are found or not.
+    A node is reported as unknown rather than unaffected if its host or a component has no SBOM, an SBOM does not cover
+    the package type, or the versions cannot be compared. The exit code is 0 whether or not any nodes match.
 
     \b
     souverixctl get affected-nodes CVE-2021-44228
@@ -94,31 +99,36 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
     souverixctl get affected-nodes pkg:pypi/cryptography '<42' --unknown -o json
     """
     if is_vulnerability_id(given["purl"]):
-        _find_vulnerable(session, given)
+        _list_vulnerable_nodes(session, given)
         return
     if given["include_suppressed"]:
-        raise BadInput("only vulnerabilities are suppressed, not packages", "remove --suppressed")
+        raise BadInput("--suppressed applies only to vulnerabilities, not to packages", "DROPHINT")
     request = artifact_pb2.FindAffectedNodesRequest()
-    reply = send_list(session, request, given, AFFECTED, "no node is known to run it")
+    reply = send_list(
+        session, request, given, AFFECTED_NODE_COLUMNS, "no nodes are known to have this package"
+    )
     if session.output.is_table:
         _print_counts(session, reply.counts, given)
         if reply.HasField("oldest_sbom_time"):
             session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
         if reply.counts.unknown_not_covered and not given["purl"].startswith("pkg:"):
             session.output.note(
-                "a name may be any kind of package; a package URL can also tell which nodes are not affected"
+                "a bare name can match any package type; use a package URL to also identify unaffected nodes"
             )
     note_freshness(session, reply)
 
 
-def _find_vulnerable(session: Session, given: Mapping[str, Any]) -> None:
+def _list_vulnerable_nodes(session: Session, given: Mapping[str, Any]) -> None:
     if given["version_range"]:
         raise BadInput(
-            f"{given['purl']} is read as a vulnerability, whose advisories give the range",
-            "remove RANGE; for a package of this name, give its package URL",
+            f"RANGE cannot be used with vulnerability ID {given['purl']}, because its advisories "
+            "define the affected versions",
+            "remove RANGE, or use a package URL if you meant a package with this name",
         )
     request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=given["purl"])
-    reply = send_list(session, request, given, AFFECTED, "no node is known to be affected")
+    reply = send_list(
+        session, request, given, AFFECTED_NODE_COLUMNS, "no nodes are known to be affected"
+    )
     if session.output.is_table:
         _print_counts(session, reply.counts, given)
         print_findings(session, reply)
@@ -128,39 +138,39 @@ def _find_vulnerable(session: Session, given: Mapping[str, Any]) -> None:
 def _print_counts(
     session: Session, counts: artifact_pb2.ExposureCounts, given: Mapping[str, Any]
 ) -> None:
-    """Prints the counts, including what is unknown."""
+    """Prints the exposure totals, with unknown nodes broken down by cause."""
     unknown_counts = {
         "without an SBOM": counts.unknown_no_sbom,
-        "with a component that is not measured": counts.unknown_not_measured,
-        "with an SBOM that is not processed yet": counts.unknown_not_read,
-        "with a refused SBOM": counts.unknown_invalid_sbom,
+        "with an unmeasured component": counts.unknown_not_measured,
+        "with an unprocessed SBOM": counts.unknown_not_read,
+        "with an invalid SBOM": counts.unknown_invalid_sbom,
         "with a version that cannot be compared": counts.unknown_version,
-        "with an SBOM that does not cover this kind of package": counts.unknown_not_covered,
-        "for lack of a feed": counts.unknown_no_feed,
+        "with an SBOM that does not cover this package type": counts.unknown_not_covered,
+        "not covered by any feed": counts.unknown_no_feed,
     }
     text = ", ".join(f"{number} {label}" for label, number in unknown_counts.items() if number)
     suppressed = f", {counts.suppressed} suppressed" if counts.suppressed else ""
     session.output.line(
-        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not{suppressed};"
-        f" unknown: {text or 'none'}"
+        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} "
+        f"unaffected{suppressed}; unknown: {text or 'none'}"
     )
     if unknown_in(counts) and not given["include_unknown"]:
         session.output.note(
-            "--unknown lists the nodes for which this is unknown, each with the reason"
+            "use --unknown to list the nodes with unknown exposure and the reason for each"
         )
 
 
 @verbs.get.command("sboms")
 @options.node_argument
 @option(
-    "--compare-with DIGEST", "Compare the newest SBOM with this one. Default: the one before it."
+    "--compare-with DIGEST", "Compare the latest SBOM with this SBOM. Default: the previous SBOM."
 )
-@option("--component NAME", "Compare the SBOMs of this component. Default: those of the host.")
+@option("--component NAME", "Compare this component's SBOMs instead of the host's.")
 @listing.options()
 def get_sboms(session: Session, name: str, **given: Any) -> None:
-    """Show the SBOMs that the host and the components of a node had, newest first, and compare two of them.
+    """Show a node's SBOM history, newest first, and the package changes between two SBOMs.
 
-    To download that of the host, use `get blob NODE --name sbom`.
+    The history covers the host and its components. To download the host SBOM, use `get blob NODE --name sbom`.
 
     \b
     souverixctl get sboms a1-gw-1
@@ -172,16 +182,20 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
 
     def show() -> None:
         versions = [*reply.versions, *reply.releases]
-        show_table(session, VERSIONS, versions, "no SBOM of this node was processed yet")
+        show_table(
+            session, SBOM_COLUMNS, versions, "no SBOMs have been processed for this node yet"
+        )
         if reply.compared:
-            show_table(session, CHANGES, reply.changes, "no package changed")
-        elif sum(each.component == component for each in versions) > 1:
+            show_table(session, PACKAGE_CHANGE_COLUMNS, reply.changes, "no package changes")
+        elif sum(version.component == component for version in versions) > 1:
             session.output.note(
                 "the two SBOMs cannot be compared: the controller no longer has one of them"
             )
         if reply.unknown_components:
             unknown = ", ".join(reply.unknown_components)
-            session.output.note(f"no SBOM is known of what these components run now: {unknown}")
+            session.output.note(
+                f"no SBOM is available for the running version of these components: {unknown}"
+            )
 
     present(session, reply, show)
 
@@ -192,13 +206,13 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
 @projections.window_options()
 @listing.options(artifact_pb2.ListUnverifiedNodesRequest, of_nodes=True)
 def list_unverified(session: Session, **given: Any) -> None:
-    """List nodes with a component that is not verified, or not measured.
+    """List nodes that have an unverified or unmeasured component.
 
     \b
     souverixctl get unverified-nodes --domain region-a
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
-    reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
+    reply = send_list(session, request, given, UNVERIFIED, "no unverified nodes found")
     if session.output.is_table:
         session.output.line(
             f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"

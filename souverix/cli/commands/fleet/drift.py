@@ -1,6 +1,6 @@
-"""Drift: the differences between the desired and the actual state of nodes, and the waivers that accept some of them.
+"""Commands that show drift and manage drift waivers.
 
-The controller compares the states.
+Drift is the difference between a node's desired and actual state, as computed by the controller.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 
-def _stale(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
-    """Returns the age of the compared state, in whole seconds."""
+def _format_staleness(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
+    """Formats the age of the data that the drift was computed from, rounded down to seconds."""
     if not message.HasField("stale_by"):
         return ""
     seconds = int(seconds_of(message.stale_by))
@@ -58,8 +58,8 @@ DOMAIN_COLUMNS: Columns = {
     Minor("WAIVED"): "summary.drift.waived_objects",
     "SEVERITY": "summary.drift.severity",
     "SCORE": "summary.drift.score",
-    Minor("HIGHEST"): "summary.drift.highest_score",
-    "STALE BY": lambda domain: _stale(domain.summary.drift),
+    Minor("MAX SCORE"): "summary.drift.highest_score",
+    "STALE BY": lambda domain: _format_staleness(domain.summary.drift),
     "AS OF": "as_of_time",
     Minor("PENDING"): lambda domain: str(domain.summary.pending_update_count),
 }
@@ -70,7 +70,7 @@ NODE_COLUMNS: Columns = {
     "OBJECTS": "drift.drifting_object_count",
     Minor("WAIVED"): "drift.waived_objects",
     "SEVERITY": "drift.severity",
-    "STALE BY": lambda twin: _stale(twin.drift),
+    "STALE BY": lambda twin: _format_staleness(twin.drift),
 }
 FIELD_COLUMNS = ("FIELD", "DESIRED", "ACTUAL", "SEVERITY", "NOTE")
 DELAY_COLUMNS: Columns = {
@@ -80,11 +80,11 @@ DELAY_COLUMNS: Columns = {
     "MESSAGE": "message",
 }
 
-# The filter of the nodes that are listed.
-DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
-#: Status codes of a request for a domain whose name is that of a node. Callers who see only a part of the tree get
-#: PERMISSION_DENIED.
-MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
+# Selects the nodes to list after the domain summary.
+DRIFTING_FILTER = "drift.state = DRIFTING OR drift.state = UNKNOWN"
+#: A domain lookup that fails with one of these codes is retried as a node lookup. Callers with access to only part of
+#: the domain tree get PERMISSION_DENIED instead of NOT_FOUND.
+DOMAIN_NOT_FOUND_CODES = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 
 
 @verbs.get.command(
@@ -106,11 +106,11 @@ def get_drift(
     limit: int,
     **selected: Any,
 ) -> None:
-    """Show the drift of a domain, with its nodes that drift or whose drift is unknown. Or show one node, field by
-    field.
+    """Show a domain's drift summary and its nodes with known or unknown drift, or show one node's drift by field.
 
-    A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME. A watch, `-o name`
-    and `-o csv` show only the nodes. A cluster includes its members. PENDING counts the changes that wait for nodes.
+    A bare name is looked up as a domain first, then as a node. Use domains/NAME or nodes/NAME to be explicit. --watch,
+    `-o name` and `-o csv` print only the nodes. A cluster's totals include its members. PENDING is the number of
+    updates queued for nodes.
 
     \b
     souverixctl get drift
@@ -124,35 +124,45 @@ def get_drift(
     target = projections.one_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
-    domains = None if is_node else _domains(session, target, include_subtree, limit, selected)
+    domains = (
+        None if is_node else _try_fetch_domains(session, target, include_subtree, limit, selected)
+    )
     if domains is None:
         try:
             _show_node(session, target.removeprefix("nodes/"), watch, selected)
         except Refused as refused:
-            if refused.code in MAYBE_A_NODE and not is_node:
+            if refused.code in DOMAIN_NOT_FOUND_CODES and not is_node:
                 refused.next_step = (
-                    f"{target} is neither a domain nor a node that you can see: `souverixctl get domains` and"
-                    " `souverixctl get nodes` list them"
+                    f"no domain or node named {target} is visible to you; see `souverixctl get "
+                    "domains` and `souverixctl get nodes`"
                 )
             raise
     elif watch:
-        request = build_node_list_request(domains, domain, include_subtree, DRIFTING, selected)
+        request = build_node_list_request(
+            domains, domain, include_subtree, DRIFTING_FILTER, selected
+        )
         if request.include_members:
-            session.output.warn("a watch leaves out the members of clusters that live elsewhere")
-        _watch(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
+            session.output.warn(
+                "--watch does not include cluster members that belong to other domains"
+            )
+        _watch_nodes(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
     else:
         _show_domains(session, domains, domain, include_subtree, limit, selected)
 
 
-def _domains(
+def _try_fetch_domains(
     session: Session, target: str, subtree: bool, limit: int, selected: Mapping[str, Any]
 ) -> domain_pb2.ListDomainsResponse | None:
-    """Returns the drift of domains, or None if the caller can see no domain with this name."""
+    """Fetches domain summaries, or returns None if `target` is not a visible domain and could be a node name."""
     try:
         domain = target.removeprefix("domains/")
         return fetch_domains(session, domain, limit, subtree=subtree, **selected)
     except Refused as refused:
-        if refused.code not in MAYBE_A_NODE or not target or target.startswith("domains/"):
+        if (
+            refused.code not in DOMAIN_NOT_FOUND_CODES
+            or not target
+            or target.startswith("domains/")
+        ):
             raise
         return None
 
@@ -165,7 +175,7 @@ def _show_domains(
     limit: int,
     selected: Mapping[str, Any],
 ) -> None:
-    request = build_node_list_request(domains, domain, subtree, DRIFTING, selected)
+    request = build_node_list_request(domains, domain, subtree, DRIFTING_FILTER, selected)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(
@@ -177,8 +187,8 @@ def _show_domains(
             session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains"
         )
         session.output.line()
-    worst_first = sorted(nodes_reply.nodes, key=lambda each: (-each.drift.score, each.id))
-    note = "no node drifts" if domains.domains else "no node matches"
+    worst_first = sorted(nodes_reply.nodes, key=lambda node: (-node.drift.score, node.id))
+    note = "no drifting nodes" if domains.domains else "no matching nodes"
     show_table(session, NODE_COLUMNS, worst_first, note)
     note_freshness(session, domains)
 
@@ -193,18 +203,18 @@ def _show_node(session: Session, id: str, watch: bool, selected: Mapping[str, An
         show_differences(session, node.drift)
         config = node.drift.config_drift
         if text := format_compliance(node.drift):
-            session.output.note(f"compliance with the rules of its policies: {text}")
+            session.output.note(f"policy compliance: {text}")
         if config.objects > len(config.details):
-            more = config.objects - len(config.details)
-            session.output.note(f"and {counted(more, 'more difference')}")
+            omitted_count = config.objects - len(config.details)
+            session.output.note(f"and {counted(omitted_count, 'more difference')}")
 
     if watch:
-        _watch(session, filter=f"id = {node.id}")
+        _watch_nodes(session, filter=f"id = {node.id}")
     else:
         present(session, reply, show_parts)
 
 
-def _watch(session: Session, **selected: Any) -> None:
+def _watch_nodes(session: Session, **selected: Any) -> None:
     request = node_pb2.WatchNodesRequest(read_mask=NODE_FIELDS, **selected)
     listing.send_watch(session, request, {}, NODE_COLUMNS)
 
@@ -212,20 +222,24 @@ def _watch(session: Session, **selected: Any) -> None:
 @verbs.create.command("waiver")
 @options.node_argument
 @click.argument("field", metavar="FIELD")
-@option("--reason TEXT", "Why it is acceptable.", required=True)
+@option("--reason TEXT", "Why the drift is acceptable.", required=True)
 @option(
     "--duration DURATION",
-    "How long, such as 12h or 30d.",
+    "Time until the waiver expires, such as 12h or 30d.",
     "expire_time",
     type=time_in,
     required=True,
 )
-@option("--any-value", "Accept every value. Default: only the node's present value.")
+@option(
+    "--any-value",
+    "Accept any value for the field. By default, only the node's current value is accepted.",
+)
 @options.change_options
-def waive(session: Session, **given: Any) -> None:
-    """Accept one drift of a node for some time. Write FIELD as `get drift NODE` shows it.
+def create_waiver(session: Session, **given: Any) -> None:
+    """Temporarily accept drift in one field of a node.
 
-    With --any-value, FIELD can also be an object of the configuration, or the whole configuration.
+    Specify FIELD as shown by `get drift NODE`. With --any-value, FIELD can also be a nested configuration object or the
+    entire configuration.
 
     \b
     souverixctl create waiver a1-gw-1 components.sip.target_version --reason "fails on rev B" --duration 30d
@@ -233,52 +247,59 @@ def waive(session: Session, **given: Any) -> None:
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), given)
     until = format_time(given["expire_time"])
-    present_write(session, reply, f"{given['field']} of {reply.node.id} waived until {until}")
+    present_write(session, reply, f"{given['field']} on {reply.node.id} waived until {until}")
 
 
 @verbs.delete.command("waiver")
 @options.node_argument
 @click.argument("field", metavar="FIELD")
 @options.change_options
-def revoke(session: Session, **given: Any) -> None:
-    """Revoke the waiver of a field. The field counts as drift again.
+def delete_waiver(session: Session, **given: Any) -> None:
+    """Revoke a drift waiver, so that the field is reported as drift again.
 
     \b
     souverixctl delete waiver a1-gw-1 components.sip.target_version
     """
     reply = send(session, node_pb2.RevokeDriftWaiverRequest(), given)
-    present_write(session, reply, f"waiver of {given['field']} of {reply.node.id} revoked")
+    present_write(session, reply, f"waiver for {given['field']} on {reply.node.id} revoked")
 
 
 def show_differences(session: Session, drift: drift_pb2.Drift) -> None:
-    """Prints the fields of a node that drift, and why declared changes have not been assigned to it."""
-    session.output.table(FIELD_COLUMNS, field_rows(drift), "no differences")
+    """Prints a node's drifting fields, and the reasons why any declared changes have not been assigned to it yet."""
+    session.output.table(FIELD_COLUMNS, build_field_rows(drift), "no differences")
     if drift.delays:
         session.output.line()
         show_table(session, DELAY_COLUMNS, drift.delays)
 
 
-def field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
+def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     """Returns the fields that differ, are unknown or are waived, as rows of FIELD_COLUMNS."""
-    rows = [_field_row(each, each.impact) for each in drift.version_drifts]
-    rows += [_field_row(each, "") for each in drift.config_drift.details]
-    rows += [_field_row(each, each.blocker or each.impact) for each in drift.component_drifts]
-    if _is_other_policy(drift.policy_drift):
-        rows.append(_field_row(drift.policy_drift, _policy_note(drift.policy_drift)))
+    rows = [_build_field_row(difference, difference.impact) for difference in drift.version_drifts]
+    rows += [_build_field_row(difference, "") for difference in drift.config_drift.details]
     rows += [
-        _field_row(each, f"limit of policy {options.short_name(each.policy)}")
-        for each in drift.policy_drift.values
+        _build_field_row(difference, difference.blocker or difference.impact)
+        for difference in drift.component_drifts
+    ]
+    if _has_policy_mismatch(drift.policy_drift):
+        rows.append(_build_field_row(drift.policy_drift, _format_policy_age(drift.policy_drift)))
+    rows += [
+        _build_field_row(difference, f"limit set by policy {options.short_name(difference.policy)}")
+        for difference in drift.policy_drift.values
     ]
     rows += [[name, "", "", "", coloured("UNKNOWN")] for name in drift.unknown_fields]
-    for each in drift.waived:
-        waiver = each.waiver
+    for waived_drift in drift.waived:
+        waiver = waived_drift.waiver
         end = format_time(waiver.expire_time)
         note = f"waived until {end} by {waiver.principal}: {waiver.reason}"
-        rows.append(_field_row(getattr(each, str(each.WhichOneof("difference"))), note))
+        rows.append(
+            _build_field_row(
+                getattr(waived_drift, str(waived_drift.WhichOneof("difference"))), note
+            )
+        )
     return rows
 
 
-def _field_row(
+def _build_field_row(
     difference: drift_pb2.VersionDrift
     | drift_pb2.ConfigDifference
     | drift_pb2.PolicyDrift
@@ -299,15 +320,15 @@ def _field_row(
         field, desired, actual = f"measured.{difference.value}", difference.limit, difference.actual
     else:
         field = component_field(difference.component, f"configuration.{difference.field}")
-        desired = _value(difference.desired) if difference.HasField("desired") else ""
-        actual = _value(difference.actual) if difference.HasField("actual") else ""
+        desired = _format_value(difference.desired) if difference.HasField("desired") else ""
+        actual = _format_value(difference.actual) if difference.HasField("actual") else ""
     return [field, desired, actual, word(difference, "severity"), note]
 
 
-def _is_other_policy(difference: drift_pb2.PolicyDrift) -> bool:
-    """Returns True if the node follows another policy, or another version of it.
+def _has_policy_mismatch(difference: drift_pb2.PolicyDrift) -> bool:
+    """Returns whether the node reports a different policy or policy version than desired.
 
-    Otherwise the message only counts violations of rules, which have their own rows.
+    If not, `difference` only counts rule violations, which are shown in separate rows.
     """
     return any(
         desired and actual and desired != actual
@@ -318,11 +339,11 @@ def _is_other_policy(difference: drift_pb2.PolicyDrift) -> bool:
     )
 
 
-def _policy_note(difference: drift_pb2.PolicyDrift) -> str:
+def _format_policy_age(difference: drift_pb2.PolicyDrift) -> str:
     has_age = difference.HasField("stale_by")
     return f"declared {format_duration(seconds_of(difference.stale_by))} ago" if has_age else ""
 
 
-def _value(value: Value) -> str:
-    plain = whole_numbers(MessageToDict(value))
-    return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)
+def _format_value(value: Value) -> str:
+    decoded = whole_numbers(MessageToDict(value))
+    return decoded if isinstance(decoded, str) else json.dumps(decoded, ensure_ascii=False)

@@ -1,6 +1,6 @@
-"""The fleet graph: the neighbourhood of a vertex, the impact of its failure, and the paths between two vertices.
+"""Commands that query the fleet graph: a vertex's neighbourhood, its failure impact, and paths between vertices.
 
-The verbs for declared edges are in `relationships`.
+The commands that manage declared edges are in `relationships`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from rich.text import Text
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.fleet.graph_drawing import (
-    dot_lines,
     draw_domains,
     draw_tree,
-    health_word,
-    start_of,
+    edge_health,
+    edge_source,
+    render_dot,
 )
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.global_options import Format
@@ -42,10 +42,15 @@ from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
-EDGES: Columns = {Key("FROM"): start_of, Key("TO"): "to", "TYPE": "type", "HEALTH": health_word}
-IMPACTS: Columns = {
+EDGE_COLUMNS: Columns = {
+    Key("FROM"): edge_source,
+    Key("TO"): "to",
+    "TYPE": "type",
+    "HEALTH": edge_health,
+}
+IMPACT_COLUMNS: Columns = {
     "VERTEX": "vertex",
-    "LOSES": "edge_type",
+    "EDGE TYPE": "edge_type",
     "LOST": lambda impact: styled("yes", "red") if impact.lost else "no",
     "DISTANCE": "distance",
     "VIA": "via",
@@ -53,34 +58,43 @@ IMPACTS: Columns = {
     "BYPASSES": "bypasses",
 }
 
-COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
+VERTEX_COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
 
-_NOT_GROUPED = ("depth", "edge_types", "vertex_kinds", "direction", "limit", "watch")
+_OPTIONS_INCOMPATIBLE_WITH_GROUPED = (
+    "depth",
+    "edge_types",
+    "vertex_kinds",
+    "direction",
+    "limit",
+    "watch",
+)
 
 
 type_option = option(
     "--type",
-    "Only edges of this type. Repeatable; one must match.",
+    "Include only edges of this type. Repeatable.",
     "edge_types",
     multiple=True,
     type=options.EnumChoice(graph_pb2.EdgeType),
 )
 direction_option = option(
     "--direction",
-    "Direction in which edges are followed.",
+    "Direction in which to follow edges.",
     type=options.EnumChoice(graph_pb2.EdgeDirection),
     default="both",
 )
 
 
 def depth_option(default: int, help: str) -> Decorator:
-    """Returns --depth, a number of edges. Controllers accept at most 32."""
+    """Returns a --depth option, measured in edges. Controllers accept a depth of at most 32."""
     return option("--depth N", help, type=click.IntRange(1, 32), default=default)
 
 
-def resolve_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
-    """Returns the answer for a vertex. A name without prefix is tried as a domain, then as a node."""
-    if not vertex or vertex.partition("/")[0] in COLLECTIONS:
+def query_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
+    """Calls `call` with the vertex's full name and returns the result. A bare name is tried as a domain, then
+    a node.
+    """
+    if not vertex or vertex.partition("/")[0] in VERTEX_COLLECTIONS:
         return call(vertex)
     try:
         return call(f"domains/{vertex}")
@@ -98,14 +112,14 @@ def resolve_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
 @type_option
 @option(
     "--kind",
-    "Only vertices of this kind, and only paths through them. Repeatable; one must match.",
+    "Include and traverse only vertices of this kind. Repeatable.",
     "vertex_kinds",
     multiple=True,
     type=options.EnumChoice(graph_pb2.VertexKind),
 )
 @direction_option
-@option("--grouped", "Show a domain and all below it, with groups in place of single nodes.")
-@option("--dot", "Print it in the language of Graphviz.")
+@option("--grouped", "Show a domain and all its subdomains, with nodes aggregated into groups.")
+@option("--dot", "Print the graph in Graphviz DOT format.")
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
@@ -114,10 +128,10 @@ def resolve_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
 def get_graph(
     session: Session, vertex: str, grouped: bool, dot: bool, watch: bool, limit: int, **given: Any
 ) -> None:
-    """Show the neighbourhood of a vertex, with the health of each edge. Default: the controller's own domain.
+    """Show the fleet graph around a vertex, with the health of each edge.
 
-    A vertex is nodes/NAME, domains/NAME, controllers/NAME or trust-domains/NAME. A name without prefix is looked up
-    among the domains, then among the nodes.
+    VERTEX is nodes/NAME, domains/NAME, controllers/NAME or trust-domains/NAME, and defaults to the controller's own
+    domain. A bare name is looked up as a domain first, then as a node.
 
     \b
     souverixctl get graph edge-zone-a1 --depth 1
@@ -128,18 +142,18 @@ def get_graph(
     """
     vertex = projections.one_target(vertex, given["domain"], "domains/")
     source = click.get_current_context().get_parameter_source
-    if grouped and any(source(name) is ParameterSource.COMMANDLINE for name in _NOT_GROUPED):
+    if grouped and any(
+        source(name) is ParameterSource.COMMANDLINE for name in _OPTIONS_INCOMPATIBLE_WITH_GROUPED
+    ):
         raise BadInput(
             "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch",
-            "remove one of them",
+            "DROPHINT",
         )
     if watch:
         options.refuse_past(given)
         if dot or session.output.rows_only:
-            raise BadInput(
-                "--watch cannot be combined with --dot, -o name or -o csv", "remove one of them"
-            )
-        _watch(session, vertex, given)
+            raise BadInput("--watch cannot be combined with --dot, -o name or -o csv", "DROPHINT")
+        _watch_vertex(session, vertex, given)
         return
     request = graph_pb2.GetGraphRequest()
 
@@ -152,35 +166,35 @@ def get_graph(
         given["domain"] = vertex.removeprefix("domains/")
         reply = send(session, graph_pb2.GetGroupedGraphRequest(include_subtree=True), given)
     else:
-        reply = resolve_vertex(vertex, call)
+        reply = query_vertex(vertex, call)
     if session.output.prints_names:
-        for each in reply.vertices:
-            session.output.name(each.name)
+        for found_vertex in reply.vertices:
+            session.output.name(found_vertex.name)
     elif session.output.rows_only:
-        show_table(session, EDGES, reply.edges, "no edges")
+        show_table(session, EDGE_COLUMNS, reply.edges, "no edges")
     elif dot and session.output.is_table:
-        for line in dot_lines(reply):
+        for line in render_dot(reply):
             session.output.line(Text(line))
     else:
         draw = draw_domains if grouped else draw_tree
         present(session, reply, lambda: session.output.show(draw(reply)))
     if reply.truncated and grouped:
-        session.output.warn("the result is incomplete: start further down in the tree")
+        session.output.warn("the result is truncated; start from a subdomain")
     elif reply.truncated:
         session.output.warn(
-            "the result is incomplete: the controller returns at most 10,000 vertices; start further down in the tree,"
-            " or use --type, --kind or --depth"
+            "the result is truncated at 10,000 vertices; start from a subdomain, or narrow the query "
+            "with --type, --kind or --depth"
         )
     if not dot:
         note_freshness(session, reply)
 
 
-def _watch(session: Session, vertex: str, option_values: dict[str, Any]) -> None:
+def _watch_vertex(session: Session, vertex: str, option_values: dict[str, Any]) -> None:
     def fetch_root(root: str) -> graph_pb2.GetGraphResponse:
         request = graph_pb2.GetGraphRequest(root=root, depth=1, page_size=1)
         return session.connection.call(request)
 
-    request = graph_pb2.WatchGraphRequest(root=resolve_vertex(vertex, fetch_root).vertices[0].name)
+    request = graph_pb2.WatchGraphRequest(root=query_vertex(vertex, fetch_root).vertices[0].name)
     fill(request, option_values)
     watch_graph(session, request)
 
@@ -189,18 +203,19 @@ def _watch(session: Session, vertex: str, option_values: dict[str, Any]) -> None
 @click.argument("vertex", metavar="VERTEX")
 @option(
     "--type",
-    "Only losses of this kind. Repeatable. Default: all three.",
+    "Show only the impact on edges of this type. Repeatable. Default: all types.",
     "edge_types",
     multiple=True,
     type=click.Choice(["signaling", "media", "control"], case_sensitive=False),
 )
-@depth_option(32, "Maximum number of edges from the vertex to what it affects.")
+@depth_option(32, "Maximum number of edges between the failed vertex and an affected vertex.")
 @options.limit_option
 @listing.options()
-def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
-    """Show what depends on a vertex: who loses what if it fails, also indirectly.
+def get_impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
+    """Show which vertices would be affected, directly or indirectly, if a vertex failed.
 
-    LOST means that no other edge of this type remains. A domain fails with everything in it.
+    LOST means that the affected vertex would have no edge of that type left. If VERTEX is a domain, everything in the
+    domain is assumed to fail.
 
     \b
     souverixctl get impact a1-relay-1
@@ -212,12 +227,10 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
         fill(request, {**given, "vertex": name})
         return session.connection.fetch_all(request, limit)
 
-    reply = resolve_vertex(vertex, call)
-    present_rows(session, reply, IMPACTS, reply.impacts, "nothing depends on it")
+    reply = query_vertex(vertex, call)
+    present_rows(session, reply, IMPACT_COLUMNS, reply.impacts, "nothing depends on this vertex")
     if reply.truncated:
-        session.output.warn(
-            "the result is incomplete: the controller returns at most 10,000 vertices"
-        )
+        session.output.warn("the result is truncated at 10,000 vertices")
     note_freshness(session, reply)
 
 
@@ -229,15 +242,15 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
 @depth_option(8, "Maximum number of edges in a path.")
 @option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
 @listing.options(formats=[Format.CSV])
-def paths(session: Session, start: str, end: str, **given: Any) -> None:
-    """Show the shortest paths between two vertices, with the health of each edge. Names without prefix are nodes.
+def get_paths(session: Session, start: str, end: str, **given: Any) -> None:
+    """Show the shortest paths between two vertices, with the health of each edge.
 
-    Without --type, paths use the edge types signaling, media, control and bypass.
+    Bare names refer to nodes. Without --type, paths follow signaling, media, control and bypass edges.
 
     \b
     souverixctl get paths a1-gw-1 a1-core-1
     """
-    ends = {"from": _as_node(start), "to": _as_node(end)}
+    ends = {"from": _qualify_vertex_name(start), "to": _qualify_vertex_name(end)}
     reply = send(session, graph_pb2.FindPathsRequest(), {**given, **ends})
 
     def show_paths() -> None:
@@ -246,25 +259,25 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
             for edge in path.edges:
                 session.output.line(
                     "  ",
-                    styled(f"{start_of(edge)} → {edge.to}"),
+                    styled(f"{edge_source(edge)} → {edge.to}"),
                     styled(enum_field_name(edge, "type").lower(), "cyan"),
-                    coloured(health_word(edge)),
+                    coloured(edge_health(edge)),
                 )
         if not reply.paths:
             session.output.note(f"no path with at most {counted(given['depth'], 'edge')}")
 
     if session.output.rows_only:
         rows = [
-            [str(number), *cells(EDGES, edge)]
+            [str(number), *cells(EDGE_COLUMNS, edge)]
             for number, path in enumerate(reply.paths, 1)
             for edge in path.edges
         ]
-        session.output.table(("PATH", *EDGES), rows, "no path")
+        session.output.table(("PATH", *EDGE_COLUMNS), rows, "no path")
     else:
         present(session, reply, show_paths)
     if reply.truncated:
         session.output.warn("the search reached its limit: there may be more paths")
 
 
-def _as_node(name: str) -> str:
-    return name if name.partition("/")[0] in COLLECTIONS else f"nodes/{name}"
+def _qualify_vertex_name(name: str) -> str:
+    return name if name.partition("/")[0] in VERTEX_COLLECTIONS else f"nodes/{name}"

@@ -1,4 +1,4 @@
-"""Formats a graph as a text tree, and in Graphviz's DOT language."""
+"""Renders the fleet graph as a text tree or in Graphviz DOT format."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _DOT_SHAPES = {
 _DOT_STYLES = {"CONTAINS": "dotted", "MEMBER": "dotted", "TRUST": "dotted", "BYPASS": "dashed"}
 
 
-def start_of(edge: graph_pb2.Edge) -> str:
-    """Returns the start of an edge. The name of the field, `from`, is a keyword in Python."""
+def edge_source(edge: graph_pb2.Edge) -> str:
+    """Returns an edge's source vertex. The field needs `getattr`, because `from` is a Python keyword."""
     start: str = getattr(edge, "from")
     return start
 
 
-def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
-    """Returns the kind and the state of a vertex: ["NODE", "LIVE"]."""
+def vertex_labels(vertex: graph_pb2.Vertex) -> list[str]:
+    """Returns labels for a vertex's kind and state, such as ["NODE", "LIVE"]."""
     domain_kind = enum_field_name(vertex, "domain_kind")
     parts = [domain_kind or enum_field_name(vertex, "kind"), enum_field_name(vertex, "mode")]
     if vertex.HasField("unreachable_since_time"):
@@ -39,35 +39,34 @@ def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
         parts.append("MISSING")
     if vertex.HasField("group"):
         parts.append(counted(vertex.group.node_count, "node"))
-    return [each for each in parts if each]
+    return [part for part in parts if part]
 
 
-def health_word(edge: graph_pb2.Edge) -> str:
+def edge_health(edge: graph_pb2.Edge) -> str:
     """Returns the health of an edge, or "" if it has none."""
     return enum_field_name(edge.health, "state") if edge.HasField("health") else ""
 
 
 def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
-    """Draws the vertices as a tree. Each vertex is below the one through which it was found; other edges are extra
-    lines.
+    """Renders the graph as a spanning tree rooted at its first vertex, which must exist.
 
-    The reply must contain at least the root vertex.
+    Edges that are not part of the tree are listed under their source vertex.
     """
     vertices = {vertex.name: vertex for vertex in reply.vertices}
-    parent_edges = _parent_edges(reply.edges, vertices)
-    root = Tree(vertex_line(reply.vertices[0]))
+    parent_edges = _find_parent_edges(reply.edges, vertices)
+    root = Tree(format_vertex(reply.vertices[0]))
     branches = {reply.vertices[0].name: root}
     for vertex in reply.vertices[1:]:
         edge = parent_edges[vertex.name]
-        parent = start_of(edge) if edge.to == vertex.name else edge.to
-        label = _edge_text(edge, outwards=edge.to == vertex.name).append(" ")
-        branches[vertex.name] = branches[parent].add(label.append_text(vertex_line(vertex)))
+        parent = edge_source(edge) if edge.to == vertex.name else edge.to
+        label = _format_edge_arrow(edge, outwards=edge.to == vertex.name).append(" ")
+        branches[vertex.name] = branches[parent].add(label.append_text(format_vertex(vertex)))
     tree_edges = {id(edge) for edge in parent_edges.values()}
     for edge in reply.edges:
-        branch = branches.get(start_of(edge))
+        branch = branches.get(edge_source(edge))
         if id(edge) not in tree_edges and branch is not None:
             branch.add(
-                _edge_text(edge, outwards=True).append(
+                _format_edge_arrow(edge, outwards=True).append(
                     f" {escape_unprintable(edge.to)}", style="dim"
                 )
             )
@@ -75,61 +74,67 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
 
 
 def draw_domains(reply: graph_pb2.GetGroupedGraphResponse) -> Tree:
-    """Draws each vertex below its domain, and each edge below its start."""
+    """Renders a grouped graph as a tree, with each vertex under its domain and each edge under its source."""
     root = Tree("", hide_root=True)
     branches: dict[str, Tree] = {}
     for vertex in reply.vertices:
-        above = branches.get(f"domains/{vertex.domain}", root)
-        branches[vertex.name] = above.add(vertex_line(vertex))
+        parent_branch = branches.get(f"domains/{vertex.domain}", root)
+        branches[vertex.name] = parent_branch.add(format_vertex(vertex))
     for edge in reply.edges:
-        counts = (f"{each.edge_count} {enum_field_name(each, 'state')}" for each in edge.counts)
+        counts = (f"{count.edge_count} {enum_field_name(count, 'state')}" for count in edge.counts)
         text = f" {escape_unprintable(edge.to)}  {', '.join(counts)}".rstrip()
-        branches[start_of(edge)].add(_edge_text(edge, outwards=True).append(text, style="dim"))
+        branches[edge_source(edge)].add(
+            _format_edge_arrow(edge, outwards=True).append(text, style="dim")
+        )
     return root
 
 
-def _parent_edges(
+def _find_parent_edges(
     edges: Iterable[graph_pb2.Edge], vertices: Mapping[str, graph_pb2.Vertex]
 ) -> dict[str, graph_pb2.Edge]:
-    """Returns, for each vertex, the first edge from a vertex that is nearer to the root."""
+    """Maps each vertex to the first edge that connects it to a vertex one step closer to the root."""
     parent_edges: dict[str, graph_pb2.Edge] = {}
     for edge in edges:
-        for near, far in ((start_of(edge), edge.to), (edge.to, start_of(edge))):
-            one, other = vertices.get(near), vertices.get(far)
-            if one is not None and other is not None and one.distance == other.distance - 1:
+        for near, far in ((edge_source(edge), edge.to), (edge.to, edge_source(edge))):
+            near_vertex, far_vertex = vertices.get(near), vertices.get(far)
+            if (
+                near_vertex is not None
+                and far_vertex is not None
+                and near_vertex.distance == far_vertex.distance - 1
+            ):
                 parent_edges.setdefault(far, edge)
     return parent_edges
 
 
-def vertex_line(vertex: graph_pb2.Vertex) -> Text:
+def format_vertex(vertex: graph_pb2.Vertex) -> Text:
     """Formats a vertex with its state."""
     text = styled(vertex.name, "bold")
     if vertex.display_name:
         text.append(f" {escape_unprintable(vertex.display_name)}", style="dim")
-    for each in kind_labels(vertex):
-        text.append("  ").append_text(coloured(each))
+    for label in vertex_labels(vertex):
+        text.append("  ").append_text(coloured(label))
     return text
 
 
-def _edge_text(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
+def _format_edge_arrow(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
     arrow = "→" if outwards else "←"
-    return _with_health(
+    return _append_health(
         Text(f"{arrow} {enum_field_name(edge, 'type').lower()}", style="cyan"), edge
     )
 
 
-def edge_line(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Text:
-    """Formats an edge with both ends and its health, and also its earlier health if that was different."""
-    text = Text(f"{escape_unprintable(start_of(edge))} → {escape_unprintable(edge.to)}  ")
+def format_edge(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Text:
+    """Formats an edge with its endpoints and health, showing the transition if the health differs from `before`."""
+    text = Text(f"{escape_unprintable(edge_source(edge))} → {escape_unprintable(edge.to)}  ")
     text.append(enum_field_name(edge, "type").lower(), style="cyan")
-    old_health = health_word(before) if before is not None else ""
-    if old_health and old_health != health_word(edge):
+    old_health = edge_health(before) if before is not None else ""
+    if old_health and old_health != edge_health(edge):
         text.append(f" {old_health} →", style="dim")
-    return _with_health(text, edge)
+    return _append_health(text, edge)
 
 
-def _with_health(text: Text, edge: graph_pb2.Edge) -> Text:
-    state = health_word(edge)
+def _append_health(text: Text, edge: graph_pb2.Edge) -> Text:
+    state = edge_health(edge)
     if state:
         text.append(f" {state}", style=_HEALTH_STYLES.get(state, ""))
     if edge.health.reason:
@@ -137,7 +142,7 @@ def _with_health(text: Text, edge: graph_pb2.Edge) -> Text:
     return text
 
 
-def dot_lines(
+def render_dot(
     reply: graph_pb2.GetGraphResponse | graph_pb2.GetGroupedGraphResponse,
 ) -> Iterator[str]:
     """Yields the graph in the DOT language, for `… --dot | dot -Tsvg`."""
@@ -145,22 +150,22 @@ def dot_lines(
     yield "  rankdir=LR;"
     for vertex in reply.vertices:
         label = "\n".join(
-            [vertex.display_name or vertex.name.partition("/")[2], *kind_labels(vertex)]
+            [vertex.display_name or vertex.name.partition("/")[2], *vertex_labels(vertex)]
         )
         shape = _DOT_SHAPES.get(enum_field_name(vertex, "kind"), "box")
-        yield f"  {quoted(vertex.name)} [label={quoted(label)}, shape={shape}];"
+        yield f"  {quote_dot_string(vertex.name)} [label={quote_dot_string(label)}, shape={shape}];"
     for edge in reply.edges:
         kind = enum_field_name(edge, "type")
-        colour = _DOT_COLOURS.get(health_word(edge), "black")
+        colour = _DOT_COLOURS.get(edge_health(edge), "black")
         style = _DOT_STYLES.get(kind, "solid")
         yield (
-            f"  {quoted(start_of(edge))} -> {quoted(edge.to)}"
-            f" [label={quoted(kind.lower())}, color={colour}, style={style}];"
+            f"  {quote_dot_string(edge_source(edge))} -> {quote_dot_string(edge.to)}"
+            f" [label={quote_dot_string(kind.lower())}, color={colour}, style={style}];"
         )
     yield "}"
 
 
-def quoted(text: str) -> str:
+def quote_dot_string(text: str) -> str:
     """Quotes text for DOT. Quotation marks are escaped, so that names from the fleet cannot break the syntax."""
     lines = [escape_unprintable(line) for line in text.split("\n")]
     escaped = [line.replace("\\", "\\\\").replace('"', '\\"') for line in lines]

@@ -1,4 +1,4 @@
-"""What happened to nodes: their recorded histories and observations, and the events that follow from them."""
+"""Commands that show a node's recorded history, its observations, and the events derived from them."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ from souverix.v1 import (
     observation_pb2,
 )
 
-#: The aspects that a node observes itself.
-OBSERVED = (
+#: The aspects (categories of node state) that a node reports about itself.
+OBSERVED_ASPECTS = (
     aspect_names.INVENTORY,
     aspect_names.ACTUAL_STATE,
     aspect_names.LINK_STATE,
@@ -48,32 +48,32 @@ OBSERVED = (
 )
 
 
-def _standing(event: history_pb2.NodeEvent) -> str:
-    standing = enum_field_name(event, "status").lower()
-    return f"{standing}, unconfirmed" if event.unconfirmed else standing
+def _format_status(event: history_pb2.NodeEvent) -> str:
+    status = enum_field_name(event, "status").lower()
+    return f"{status}, unconfirmed" if event.unconfirmed else status
 
 
-def _local(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
-    """Returns the node's own event from a log event with the aspect "local_event"."""
+def _parse_local_event(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
+    """Parses the node-generated event contained in a log event with the "local_event" aspect."""
     document = MessageToDict(event.document)
     return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
 
 
-def _time(event: history_pb2.NodeEvent) -> str:
-    """Returns the age of an event. A node's own event can be much older than its entry in the log."""
+def _format_event_age(event: history_pb2.NodeEvent) -> str:
+    """Formats an event's age. Node-generated events use their own timestamp, because they may be logged much later."""
     if event.aspect == aspect_names.LOCAL_EVENT:
-        return age(_local(event), "event_time")
+        return age(_parse_local_event(event), "event_time")
     return age(event, "write_time")
 
 
-def _values(local_event: observation_pb2.LocalEvent) -> str:
+def _format_values(local_event: observation_pb2.LocalEvent) -> str:
     return " ".join(f"{name}={value}" for name, value in sorted(local_event.values.items()))
 
 
-def event_content(event: history_pb2.NodeEvent) -> str:
-    """Returns the content of an event as one line."""
+def format_event_content(event: history_pb2.NodeEvent) -> str:
+    """Formats an event's content on a single line."""
     if event.aspect == aspect_names.LOCAL_EVENT:
-        local = _local(event)
+        local = _parse_local_event(event)
         return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
     parts = []
     for name, value in MessageToDict(event.document).items():
@@ -83,28 +83,28 @@ def event_content(event: history_pb2.NodeEvent) -> str:
     return " ".join(parts)
 
 
-def _completed_steps(lifecycle: lifecycle_pb2.LifecycleState) -> str:
+def _format_decommission_progress(lifecycle: lifecycle_pb2.LifecycleState) -> str:
     if lifecycle.wipe_not_confirmed:
         return "wipe not confirmed"
     if lifecycle_pb2.DECOMMISSION_STEP_WIPED in lifecycle.completed_steps:
         return "wiped"
-    # All steps but the unspecified one and the wipe.
-    steps = len(lifecycle_pb2.DecommissionStep.keys()) - 2
-    return f"{len(lifecycle.completed_steps)}/{steps}" if lifecycle.completed_steps else ""
+    # Do not count the UNSPECIFIED and WIPED enum values.
+    step_count = len(lifecycle_pb2.DecommissionStep.keys()) - 2
+    return f"{len(lifecycle.completed_steps)}/{step_count}" if lifecycle.completed_steps else ""
 
 
-EVENTS: Columns = {
+EVENT_COLUMNS: Columns = {
     "RECEIVED": "receive_time",
-    "TIME": _time,
+    "TIME": _format_event_age,
     "DOMAIN": "domain",
     "ASPECT": "aspect",
-    "STATUS": _standing,
+    "STATUS": _format_status,
     "BY": "principal",
-    Minor("AT"): "controller",
-    Abridged("CONTENT"): event_content,
+    Minor("CONTROLLER"): "controller",
+    Abridged("CONTENT"): format_event_content,
 }
-#: How the transitions of an aspect are shown: the message, and its columns.
-HISTORIES: dict[str, tuple[type[Any], Columns]] = {
+#: The message type and table columns used to display each aspect's history.
+HISTORY_TABLES: dict[str, tuple[type[Any], Columns]] = {
     aspect_names.LIFECYCLE: (
         lifecycle_pb2.LifecycleState,
         {
@@ -113,7 +113,7 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
             "STATE": "state",
             "REASON": "reason",
             "UNTIL": exact_time("expire_time"),
-            "DONE": _completed_steps,
+            "DONE": _format_decommission_progress,
         },
     ),
     aspect_names.LINK_STATE: (
@@ -134,50 +134,50 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
             "FROM": "previous_state",
             "TO": "state",
             "REASON": "reason",
-            "WRONG": lambda entry: ", ".join(each.register for each in entry.findings),
+            "MISMATCHES": lambda entry: ", ".join(finding.register for finding in entry.findings),
         },
     ),
     aspect_names.LOCAL_EVENT: (
         observation_pb2.LocalEvent,
-        {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _values},
+        {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _format_values},
     ),
 }
 
 
 def event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
-    """Returns the columns for events of a node. The domain is shown only if the node has moved."""
+    """Returns the table columns for a node's events. DOMAIN is included only if the node has moved."""
     if len({event.domain for event in events}) > 1:
-        return EVENTS
-    return {name: source for name, source in EVENTS.items() if name != "DOMAIN"}
+        return EVENT_COLUMNS
+    return {name: source for name, source in EVENT_COLUMNS.items() if name != "DOMAIN"}
 
 
 def _show_history(
     session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
 ) -> None:
-    """Shows the history of a node, oldest first, in a table for each aspect. Raises Refused."""
+    """Prints a node's history, oldest first, with one table per aspect. Raises Refused."""
     request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
     fill(request, {"min_severity": severity})
     reply = session.connection.fetch_all(request, limit)
 
     def show() -> None:
         for aspect in aspects:
-            type_, columns = HISTORIES[aspect]
+            message_type, columns = HISTORY_TABLES[aspect]
             rows = []
-            # Skip the copy of the last transition that a move makes, and renewals of an attestation.
+            # Skip attestation renewals, and the copy of the last transition that is written when a node moves.
             for event in (e for e in reversed(reply.events) if not e.moved_from_domain):
                 document = MessageToDict(event.document)
                 if event.aspect == aspect and not document.get("renewal"):
-                    body = ParseDict(document, type_(), ignore_unknown_fields=True)
+                    body = ParseDict(document, message_type(), ignore_unknown_fields=True)
                     author = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
-                    rows.append([_time(event), *cells(columns, body), author])
-            empty_note = f"the controller knows no {aspect} events of this node"
+                    rows.append([_format_event_age(event), *cells(columns, body), author])
+            empty_note = f"no {aspect} events recorded for this node"
             session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
 
     present(session, reply, show)
     note_freshness(session, reply)
 
 
-#: The aspects of a node's history, by their words in `get history --type`.
+#: Maps each value of `get history --type` to its aspect.
 HISTORY_TYPES = {
     "lifecycle": aspect_names.LIFECYCLE,
     "connectivity": aspect_names.LINK_STATE,
@@ -190,7 +190,7 @@ HISTORY_TYPES = {
 @options.node_argument
 @option(
     "--type",
-    "Only this history. Repeatable. `events` are those of the node's programs and agent.",
+    "Type of history to show. Repeatable. `events` are generated by the node's agent and applications.",
     "types",
     multiple=True,
     type=click.Choice(list(HISTORY_TYPES)),
@@ -198,7 +198,7 @@ HISTORY_TYPES = {
 )
 @option(
     "--severity",
-    "Only events of the node that are at least this serious.",
+    "Minimum severity of the node-generated events to show.",
     type=click.Choice(["info", "warning", "error"]),
 )
 @options.limit_option
@@ -206,32 +206,38 @@ HISTORY_TYPES = {
 def get_history(
     session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
 ) -> None:
-    """Show a node's recorded lifecycle, its connectivity and its own events, oldest first.
+    """Show a node's lifecycle changes, connectivity changes and local events, oldest first.
 
-    `get events` also has its updates, the phases that follow from them, and its drift.
+    Use `get events` to also see updates, the resulting phase changes, and drift.
 
     \b
     souverixctl get history a1-gw-1 --type connectivity
     souverixctl get history a1-gw-1 --type events --severity warning
     """
-    _show_history(session, name, limit, *(HISTORY_TYPES[each] for each in types), severity=severity)
+    _show_history(
+        session,
+        name,
+        limit,
+        *(HISTORY_TYPES[history_type] for history_type in types),
+        severity=severity,
+    )
 
 
 @verbs.get.command("observations")
 @options.node_argument
 @option(
     "--type",
-    "Only observations of this type. Repeatable.",
+    "Filter by observation type. Repeatable.",
     "aspects",
     multiple=True,
-    type=click.Choice(OBSERVED),
-    default=OBSERVED,
+    type=click.Choice(OBSERVED_ASPECTS),
+    default=OBSERVED_ASPECTS,
     show_default=False,
 )
 @options.limit_option
 @listing.options(formats=[Format.CSV])
 def get_observations(session: Session, **given: Any) -> None:
-    """List what a node observed, newest first.
+    """List the observations reported by a node, newest first.
 
     \b
     souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
@@ -243,7 +249,7 @@ def get_observations(session: Session, **given: Any) -> None:
     note_freshness(session, reply)
 
 
-TIMELINE: Columns = {
+TIMELINE_COLUMNS: Columns = {
     "NODE": "node",
     "TIME": "event_time",
     Minor("RECEIVED"): "receive_time",
@@ -252,7 +258,7 @@ TIMELINE: Columns = {
     Minor("FROM"): "previous_state",
     "STATE": lambda event: coloured(event.state),
     Minor("BY"): "principal",
-    "TEXT": "text",
+    "MESSAGE": "text",
 }
 
 
@@ -262,22 +268,22 @@ TIMELINE: Columns = {
 @projections.node_options("filter")
 @option(
     "--kind",
-    "Only events of this kind. Repeatable. `local` are those of the node's programs and agent.",
+    "Filter by event kind. Repeatable. `local` events are generated by the node's agent and applications.",
     "kinds",
     multiple=True,
     type=options.EnumChoice(history_pb2.EventKind),
 )
 @option(
     "--since TIME",
-    "Only events received since this time: 2026-02-27T03:45:00Z, or a DURATION ago.",
+    "Show only events received since this time: 2026-02-27T03:45:00Z, or a relative duration such as 7d.",
     "start_time",
     type=time_ago,
     default="24h",
 )
-@option("--until TIME", "Only events received before this time.", "end_time", type=time_ago)
+@option("--until TIME", "Show only events received before this time.", "end_time", type=time_ago)
 @listing.options(node_pb2.ListEventsRequest, limit=100, of_nodes=True, formats=[Format.CSV])
 def get_events(session: Session, name: str, **given: Any) -> None:
-    """List what happened to one node or many, newest first: updates, drift, phases, connectivity and more.
+    """List node events, such as updates, drift, and phase and connectivity changes, newest first.
 
     \b
     souverixctl get events a1-gw-1 --since 7d
@@ -285,13 +291,15 @@ def get_events(session: Session, name: str, **given: Any) -> None:
     """
     request = node_pb2.ListEventsRequest(node=options.short_name(name))
     empty_note = f"no events since {format_time(given['start_time'])}"
-    reply = listing.send_list(session, request, given, TIMELINE, empty_note)
-    _note_gaps(session, reply)
+    reply = listing.send_list(session, request, given, TIMELINE_COLUMNS, empty_note)
+    _print_gap_notes(session, reply)
     note_freshness(session, reply)
 
 
-def show_changes(session: Session, node: node_pb2.Node, count: int, end: Timestamp | None) -> None:
-    """Shows the newest updates of a node, and the changes of its drift and phase. Raises `Refused`."""
+def show_recent_changes(
+    session: Session, node: node_pb2.Node, count: int, end: Timestamp | None
+) -> None:
+    """Prints up to `count` of a node's latest update, drift and phase events before `end`. Raises `Refused`."""
     request = node_pb2.ListEventsRequest(
         node=node.id,
         domain=node.domain,
@@ -300,21 +308,23 @@ def show_changes(session: Session, node: node_pb2.Node, count: int, end: Timesta
         page_size=count,
     )
     reply = session.connection.call(request)
-    columns = {name: source for name, source in TIMELINE.items() if name not in ("NODE", "DOMAIN")}
+    columns = {
+        name: source for name, source in TIMELINE_COLUMNS.items() if name not in ("NODE", "DOMAIN")
+    }
     session.output.line()
-    show_table(
-        session, columns, reply.events, "no recent updates, and no changes of drift or phase"
-    )
+    show_table(session, columns, reply.events, "no recent updates, drift changes or phase changes")
     if reply.next_page_token:
-        session.output.note(f"for earlier ones: souverixctl get events {node.id} --since 30d")
-    _note_gaps(session, reply)
+        session.output.note(
+            f"for earlier events, run: souverixctl get events {node.id} --since 30d"
+        )
+    _print_gap_notes(session, reply)
 
 
-def _note_gaps(session: Session, reply: node_pb2.ListEventsResponse) -> None:
+def _print_gap_notes(session: Session, reply: node_pb2.ListEventsResponse) -> None:
     if reply.HasField("incomplete_until_time"):
         session.output.note(
-            f"events until {format_time(reply.incomplete_until_time)} may be missing: the log no longer has all of"
-            " that time, or too much was written since"
+            f"events before {format_time(reply.incomplete_until_time)} may be missing, because they "
+            "are no longer retained or too many events have been written since"
         )
-    for domain in sorted({each.domain for each in reply.restricted_data}):
-        session.output.note(f"local events are kept in {domain} by its data policy")
+    for domain in sorted({restriction.domain for restriction in reply.restricted_data}):
+        session.output.note(f"local events are restricted to {domain} by its data policy")

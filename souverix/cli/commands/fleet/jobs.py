@@ -17,7 +17,7 @@ from souverix.settings.options import option
 from souverix.v1 import command_pb2, job_pb2
 
 
-def read_action(text: str) -> command_pb2.Action:
+def parse_action(text: str) -> command_pb2.Action:
     """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
     name, _, argument = text.partition(" ")
     if name == "restart":
@@ -25,7 +25,7 @@ def read_action(text: str) -> command_pb2.Action:
     if name == "run-script" and argument:
         return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
     raise BadInput(
-        f"{text!r} is not a valid action", "write restart, 'restart COMPONENT' or 'run-script NAME'"
+        f"{text!r} is not a valid action", "use restart, 'restart COMPONENT' or 'run-script NAME'"
     )
 
 
@@ -40,8 +40,8 @@ JOBS = Resource(
         "ACTION": "rollout.summary",
         "STATE": "rollout.state",
         "DONE": lambda job: updated_share(job.rollout),
-        "OTHERS": lambda job: not_updated_in(job.rollout.waves),
-        Minor("WRITTEN BY"): "update_principal",
+        "REMAINING": lambda job: not_updated_in(job.rollout.waves),
+        Minor("UPDATED BY"): "update_principal",
         Minor("AGE"): "create_time",
         "REASON": "rollout.reason",
         Wide("LABELS"): labels,
@@ -49,14 +49,15 @@ JOBS = Resource(
     spec_options=(
         option(
             "--action ACTION",
-            "What each node does once: restart (the agent), 'restart COMPONENT' or 'run-script NAME'.",
-            type=read_action,
+            "Action to run once on each node: restart (restarts the agent), 'restart COMPONENT' or "
+            "'run-script NAME'.",
+            type=parse_action,
         ),
         options.node_filter_options("node_filter"),
         strategy_options,
         option(
             "--ttl DURATION",
-            "Time after which no further node starts. Default: 7d.",
+            "Stop starting the job on additional nodes after this long. Default: 7d.",
             type=parse_duration,
         ),
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
@@ -70,5 +71,5 @@ JOBS = Resource(
 JOBS.add_get("`rollout status --job` shows a job's progress in detail.")
 JOBS.add_describe()
 JOBS.add_create("--action 'restart sip' --wave 10% --max-unavailable 5")
-JOBS.add_delete("No further node starts it.")
+JOBS.add_delete("The job will not start on any more nodes.")
 add_wait(JOBS, "rollout.state=COMPLETED")

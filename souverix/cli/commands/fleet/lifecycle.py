@@ -1,4 +1,4 @@
-"""Moves nodes to another lifecycle stage: one, or all that match a filter."""
+"""`souverixctl set lifecycle`, which changes the lifecycle phase of one node or a selection of nodes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import click
 
 from souverix.cli import completion, options, verbs
 from souverix.cli.commands.fleet.node_selection import (
-    change_selected,
+    change_selected_nodes,
+    is_bulk_selection,
     selection_options,
-    selects_many,
 )
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import send
@@ -23,18 +23,18 @@ from souverix.settings.options import combined, option
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 _TRANSITION = options.EnumChoice(lifecycle_pb2.LifecycleTransition)
-_details = combined(
-    option("--reason TEXT", "The reason, for the timeline and the audit log."),
+_transition_options = combined(
+    option("--reason TEXT", "Reason to record in the timeline and the audit log."),
     option(
         "--duration DURATION",
-        "For maintenance: the time after which it ends automatically, such as 4h. Required to enter maintenance.",
+        "End maintenance automatically after this long, such as 4h. Required when entering maintenance.",
         "expire_time",
         type=time_in,
     ),
-    option("--exit-condition TEXT", "For quarantine: the condition for its end."),
+    option("--exit-condition TEXT", "For quarantine: the condition for releasing the node."),
     option(
         "--step",
-        "For confirm-decommission-step: the finished step of the checklist.",
+        "For confirm-decommission-step: the checklist step that was completed.",
         type=options.EnumChoice(lifecycle_pb2.DecommissionStep),
     ),
     option(
@@ -48,13 +48,13 @@ _details = combined(
     option("--model NAME", "For replace-hardware: the model.", "hardware__model"),
     option(
         "--override-attestation",
-        "For release-from-quarantine and replace-hardware: ignore that the node's attestation failed and was not"
-        " verified since. Requires --reason.",
+        "For release-from-quarantine and replace-hardware: proceed even if the node failed "
+        "attestation and has not passed since. Requires --reason.",
     ),
 )
 
 
-def _check(option_values: dict[str, Any]) -> None:
+def _validate_transition_options(option_values: dict[str, Any]) -> None:
     details = {
         "--duration": "expire_time",
         "--exit-condition": "exit_condition",
@@ -64,42 +64,48 @@ def _check(option_values: dict[str, Any]) -> None:
     flags = [flag for flag, field in details.items() if option_values[field]]
     if len(flags) > 1:
         raise BadInput(
-            f"{' and '.join(flags)} belong to different transitions", "give only one of them"
+            f"{' and '.join(flags)} cannot be combined, because they apply to different transitions",
+            "DROPHINT",
         )
 
 
-def _complete(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Offers transitions, and as the first argument also nodes."""
+def _complete_arguments(
+    context: click.Context, parameter: click.Parameter, incomplete: str
+) -> list[str]:
+    """Completes transition names, and also node names for the first argument."""
     nodes = (
         []
         if context.params.get("arguments")
         else completion.names("nodes/*")(context, parameter, incomplete)
     )
-    return [*nodes, *(each for each in _TRANSITION.choices if each.startswith(incomplete))]
+    return [*nodes, *(choice for choice in _TRANSITION.choices if choice.startswith(incomplete))]
 
 
 @verbs.set_.command("lifecycle")
 @click.argument(
-    "arguments", metavar="[NODE] TRANSITION", nargs=-1, required=True, shell_complete=_complete
+    "arguments",
+    metavar="[NODE] TRANSITION",
+    nargs=-1,
+    required=True,
+    shell_complete=_complete_arguments,
 )
 @selection_options
-@_details
+@_transition_options
 @options.change_options
 def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> None:
-    """Change the lifecycle phase of a node, or of all nodes that match.
+    """Change the lifecycle phase of one node or all matching nodes.
 
-    For one node, exit code 4 means that it is not allowed now; the error names the allowed transitions. Of many nodes,
-    those for which it is not allowed are listed at the end, with exit code 1. You can then repeat the command.
+    For a single node, a transition that is not currently allowed exits with code 4 and lists the allowed transitions.
+    For a selection, any nodes that could not be changed are listed at the end and the exit code is 1. It is safe to run
+    the command again.
 
     \b
     TRANSITION: enroll, activate, begin-update, complete-update, fail-update, enter-maintenance,
     enter-unscheduled-maintenance, leave-maintenance, degrade, recover, quarantine,
     release-from-quarantine, begin-decommission, begin-emergency-decommission,
     confirm-decommission-step, retire, replace-hardware
-
     replace-hardware (which removes the agent's pinned key and the TPM) and --override-attestation require the role
     domain-admin.
-
     \b
     souverixctl set lifecycle a1-gw-1 enter-maintenance --duration 4h --reason "new fan"
     souverixctl set lifecycle a1-gw-1 quarantine --reason "bad seal" --exit-condition "firmware 2.1.3"
@@ -109,17 +115,18 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
     *nodes, transition = arguments
     if len(nodes) > 1:
         raise BadInput(
-            "several nodes are named", "name one, or select many with --domain, --filter or -l"
+            "only one node name is allowed",
+            "to change multiple nodes, select them with --domain, --filter or -l",
         )
     name = options.full_name("nodes/*", nodes[0]) if nodes else ""
     given["transition"] = _TRANSITION.convert(transition, None, click.get_current_context())
-    _check(given)
+    _validate_transition_options(given)
 
     def write(node: str, given: Mapping[str, Any]) -> node_pb2.TransitionNodeResponse:
         return send(session, node_pb2.TransitionNodeRequest(name=node), given)
 
-    if selects_many(name, given):
-        change_selected(session, given, write)
+    if is_bulk_selection(name, given):
+        change_selected_nodes(session, given, write)
         return
     reply = write(name, given)
     lifecycle = reply.node.lifecycle

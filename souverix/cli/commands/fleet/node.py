@@ -1,6 +1,6 @@
-"""One node: its twin, the desired state beside the reported one, its newest events, and the reason for a value.
+"""`souverixctl describe node`, which shows a node's digital twin, desired and actual state, and recent events.
 
-The controller computes the explanations.
+With --why, the controller explains how a field got its value.
 """
 
 from __future__ import annotations
@@ -17,8 +17,18 @@ from google.protobuf.json_format import MessageToDict
 from souverix.cli import options, verbs
 from souverix.cli.commands.compliance import format_compliance
 from souverix.cli.commands.fleet.drift import show_differences
-from souverix.cli.commands.fleet.history import event_columns, event_content, show_changes
-from souverix.cli.commands.fleet.nodes import NODES, health, last_seen, mode, trust_score
+from souverix.cli.commands.fleet.history import (
+    event_columns,
+    format_event_content,
+    show_recent_changes,
+)
+from souverix.cli.commands.fleet.nodes import (
+    NODES,
+    format_connectivity_mode,
+    format_health,
+    format_last_seen,
+    format_trust_score,
+)
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time
@@ -54,16 +64,16 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 
-#: What a step of the trust chain rests on, for people.
-TRUST_BASES = {
-    supply_chain_pb2.TRUST_BASIS_NONE: "not proved",
-    supply_chain_pb2.TRUST_BASIS_SOFTWARE: "software says",
+#: Display labels for the evidence behind each step of the trust chain.
+TRUST_BASIS_LABELS = {
+    supply_chain_pb2.TRUST_BASIS_NONE: "unverified",
+    supply_chain_pb2.TRUST_BASIS_SOFTWARE: "self-reported",
     supply_chain_pb2.TRUST_BASIS_DECLARED: "declared",
-    supply_chain_pb2.TRUST_BASIS_HARDWARE: "hardware proves",
+    supply_chain_pb2.TRUST_BASIS_HARDWARE: "hardware-backed",
     supply_chain_pb2.TRUST_BASIS_FAILED: "failed",
 }
 
-#: The aspects in a timeline: all except the node's own reports, which are too frequent.
+#: The aspects included in the default timeline. Routine node reports are excluded because they are too frequent.
 TIMELINE_ASPECTS = (
     aspect_names.EXISTENCE,
     aspect_names.PLACEMENT,
@@ -80,30 +90,32 @@ TIMELINE_ASPECTS = (
 )
 
 
-class _Value(NamedTuple):
-    """The desired and the reported version, or configuration hash, of a component."""
+class _ComponentComparison(NamedTuple):
+    """A component's desired and actual version or configuration hash."""
 
     component: str
     desired: str
     actual: str
 
 
-def _declared(event: history_pb2.NodeEvent, field: str) -> str:
-    """Returns what an event declares for a field of the desired state; else its whole content."""
+def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
+    """Formats the value that an event sets for a desired-state field, or the whole event if it does not set
+    the field.
+    """
     value: Any = MessageToDict(event.document)
     for key in field.removeprefix("effective_desired_state.desired_state.").split("."):
         if not (isinstance(value, dict) and key in value):
-            return event_content(event)
+            return format_event_content(event)
         value = value[key]
-    return f"{key}={_as_text(value)}"
+    return f"{key}={_format_value(value)}"
 
 
-def _as_text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(whole_numbers(value), ensure_ascii=False)
 
 
-def _last_update(component: node_pb2.ComponentState) -> str:
-    """Returns the newest update, such as "2.0.1 ROLLED_BACK 5m ago: the port does not answer"."""
+def _format_last_update(component: node_pb2.ComponentState) -> str:
+    """Formats a component's latest update, such as "2.0.1 ROLLED_BACK 5m ago: health check failed"."""
     if not component.updates:
         return ""
     newest = component.updates[0]
@@ -111,7 +123,7 @@ def _last_update(component: node_pb2.ComponentState) -> str:
     return " ".join(filter(None, parts)) + (f": {newest.reason}" if newest.reason else "")
 
 
-STEPS: Columns = {
+ROLLOUT_STEP_COLUMNS: Columns = {
     "ROLLOUT": lambda step: options.short_name(step.source),
     "REVISION": "revision",
     "STATE": lambda step: coloured(step.state.upper()),
@@ -121,20 +133,22 @@ STEPS: Columns = {
     "REASON": "reason",
 }
 
-COMPONENTS: Columns = {
+COMPONENT_COLUMNS: Columns = {
     "COMPONENT": "name",
-    "VERSION": lambda each: f"({each.updater})" if each.updater in REMOVALS else each.version,
+    "VERSION": lambda component: (
+        f"({component.updater})" if component.updater in REMOVALS else component.version
+    ),
     "HEALTH": "health",
     "REASON": "health_reason",
-    "LAST UPDATE": _last_update,
+    "LAST UPDATE": _format_last_update,
 }
-REASONS: Columns = {
+EXPLANATION_COLUMNS: Columns = {
     "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
     "SOURCE": "event.resource",
     "TIME": "event.write_time",
     "BY": "event.principal",
-    Minor("AT"): "event.controller",
-    Abridged("CONTENT"): lambda reason: event_content(reason.event),
+    Minor("CONTROLLER"): "event.controller",
+    Abridged("CONTENT"): lambda reason: format_event_content(reason.event),
     "NOTE": "note",
 }
 
@@ -143,18 +157,19 @@ REASONS: Columns = {
 @options.node_argument
 @option(
     "--why FIELD",
-    "Show the events behind one field, such as mode, components.sip.target_version or drift.score.",
+    "Show the events that determined a field's value, such as mode, components.sip.target_version or "
+    "drift.score.",
     "field",
 )
 @options.as_of_option
 @option(
     "--events N",
-    "Number of newest events in the timeline.",
+    "Number of recent events to show in the timeline.",
     type=click.IntRange(min=0, max=1000),
     default=20,
 )
 @option("--reports", "Include the node's own reports in the timeline.")
-@option("--summary", "Show only the node's status, in about twelve lines.")
+@option("--summary", "Show only a short status summary.")
 def describe_node(
     session: Session,
     name: str,
@@ -164,7 +179,7 @@ def describe_node(
     summary: bool,
     **as_of: Any,
 ) -> None:
-    """Show all fields of a node, then its desired beside its reported state, and its newest events.
+    """Show a node in detail, including its desired and actual state and recent events.
 
     \b
     souverixctl describe node a1-gw-1
@@ -174,7 +189,7 @@ def describe_node(
     as_of_time = as_of["as_of_time"]
     if field:
         options.refuse_others("--why", "name", "field")
-        _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
+        _explain_field(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
     if summary:
         options.refuse_others("--summary", "name", "summary", "as_of_time")
@@ -191,7 +206,7 @@ def describe_node(
         session.output.document({"node": as_document(node), **as_document(timeline)})
         return
     if as_of_time:
-        session.output.note(f"state as known at {format_time(as_of_time)}")
+        session.output.note(f"state as of {format_time(as_of_time)}")
     if summary:
         _show_summary(session, node)
         return
@@ -199,30 +214,33 @@ def describe_node(
     session.output.line()
     show_table(session, NODES.columns, [node])
     session.output.line()
-    session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(node), "")
-    session.output.line(f"last known good: {_last_known_good(node)}")
+    session.output.table(("", "DESIRED", "ACTUAL", ""), _build_comparison_rows(node), "")
+    session.output.line(f"last known good: {_format_last_known_good(node)}")
     blocker = node.effective_desired_state.change_blocker
     if blocker.reasons:
         end = (
-            f"; it may be from {format_time(blocker.end_time)}" if blocker.end_time.seconds else ""
+            f"; changes are allowed from {format_time(blocker.end_time)}"
+            if blocker.end_time.seconds
+            else ""
         )
-        session.output.line(f"it must not be changed now: {'; '.join(blocker.reasons)}{end}")
+        session.output.line(f"changes are blocked: {'; '.join(blocker.reasons)}{end}")
     for restriction in node.restricted_data:
         session.output.line(
-            f"{enum_field_name(restriction, 'kind').lower()} are kept in {restriction.domain} by its data policy"
+            f"{enum_field_name(restriction, 'kind').lower()} are restricted to {restriction.domain} "
+            "by its data policy"
         )
     session.output.line()
     show_differences(session, node.drift)
     if node.actual_state.components:
         session.output.line()
-        show_table(session, COMPONENTS, node.actual_state.components)
+        show_table(session, COMPONENT_COLUMNS, node.actual_state.components)
     if node.steps:
         session.output.line()
-        show_table(session, STEPS, node.steps)
+        show_table(session, ROLLOUT_STEP_COLUMNS, node.steps)
     _show_software(session, node)
     _show_trust(session, node)
     if events:
-        show_changes(session, node, events, as_of_time)
+        show_recent_changes(session, node, events, as_of_time)
         _show_timeline(session, timeline)
 
 
@@ -233,47 +251,52 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         "node": [node.id, marks(node)],
         "domain": [node.domain],
         "labels": [labels(node) or "none"],
-        "connectivity": [mode(node)],
-        "last seen": [last_seen(node)],
+        "connectivity": [format_connectivity_mode(node)],
+        "last seen": [format_last_seen(node)],
         "lifecycle": [word(node.lifecycle, "phase")],
-        "health": [health(node), actual.runtime.health_reason],
-        "version": [_summarize(_versions(node))],
-        "configuration": [_summarize(_configurations(node))],
+        "health": [format_health(node), actual.runtime.health_reason],
+        "version": [_format_comparisons(_compare_versions(node))],
+        "configuration": [_format_comparisons(_compare_configurations(node))],
         "drift": [word(node.drift, "state")],
-        "trust score": [trust_score(node)],
+        "trust score": [format_trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
     }
     width = max(map(len, lines)) + 1
     for topic, cells in lines.items():
         session.output.line(
-            f"{topic}:".ljust(width), *([each for each in cells if each] or ["unknown"])
+            f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"])
         )
 
 
-def _versions(node: node_pb2.Node) -> list[_Value]:
+def _compare_versions(node: node_pb2.Node) -> list[_ComponentComparison]:
     desired = declared_versions(node.effective_desired_state.desired_state)
-    return _pair(desired, reported_versions(node.actual_state))
+    return _pair_by_component(desired, reported_versions(node.actual_state))
 
 
-def _configurations(node: node_pb2.Node) -> list[_Value]:
+def _compare_configurations(node: node_pb2.Node) -> list[_ComponentComparison]:
     desired = {
         name: _short_hash(sha256_digest(rfc8785.dumps(document_of(spec.configuration))))
         for name, spec in node.effective_desired_state.desired_state.components.items()
         if spec.HasField("configuration")
     }
-    actual = {each.name: _short_hash(each.config_hash) for each in node.actual_state.components}
-    return _pair(desired, actual)
+    actual = {
+        component.name: _short_hash(component.config_hash)
+        for component in node.actual_state.components
+    }
+    return _pair_by_component(desired, actual)
 
 
-def _pair(desired: Mapping[str, str], actual: Mapping[str, str]) -> list[_Value]:
+def _pair_by_component(
+    desired: Mapping[str, str], actual: Mapping[str, str]
+) -> list[_ComponentComparison]:
     return [
-        _Value(name, desired.get(name, ""), actual.get(name, ""))
+        _ComponentComparison(name, desired.get(name, ""), actual.get(name, ""))
         for name in sorted({*desired, *actual})
         if desired.get(name) or actual.get(name)
     ]
 
 
-def _summarize(values: list[_Value]) -> str:
+def _format_comparisons(values: list[_ComponentComparison]) -> str:
     parts = [
         f"{name} {actual or 'not reported'}"
         + (f" (desired: {desired})" if desired not in ("", actual) else "")
@@ -282,78 +305,94 @@ def _summarize(values: list[_Value]) -> str:
     return ", ".join(parts) or "not reported"
 
 
-def _last_known_good(node: node_pb2.Node) -> str:
+def _format_last_known_good(node: node_pb2.Node) -> str:
     if not node.HasField("last_known_good"):
         return "unknown"
-    good = node.last_known_good
+    good_state = node.last_known_good
     parts = [
-        f"{each.name} {each.version}".strip()
-        + (f" with configuration {_short_hash(each.config_hash)}" if each.config_hash else "")
-        + ("" if each.is_health_measured else " (health not measured)")
-        for each in good.components
+        f"{component.name} {component.version}".strip()
+        + (
+            f" with configuration {_short_hash(component.config_hash)}"
+            if component.config_hash
+            else ""
+        )
+        + ("" if component.is_health_measured else " (health not measured)")
+        for component in good_state.components
     ] or ["no components"]
-    when = f" at {format_time(good.report_time)}" if good.HasField("report_time") else ""
-    when += f"; but {good.caveat}" if good.caveat else ""
-    return f"{', '.join(parts)}; {'its last' if good.is_last_report else 'an earlier'} report{when}"
+    suffix = (
+        f" at {format_time(good_state.report_time)}" if good_state.HasField("report_time") else ""
+    )
+    suffix += f"; caveat: {good_state.caveat}" if good_state.caveat else ""
+    return f"{', '.join(parts)}; from {'the latest' if good_state.is_last_report else 'an earlier'} report{suffix}"
 
 
 def _show_software(session: Session, node: node_pb2.Node) -> None:
-    """Shows the node's operating system, containers, firmware and other components, and what is not proved of them."""
+    """Prints the node's operating system, containers, firmware and other components, with their verification
+    results.
+    """
     software = software_of(node)
     if not software:
         return
     rows: list[list[Cell]] = [
         [
-            each.name,
-            each.kind,
-            each.version,
-            each.short_digest,
-            coloured(each.verdict),
-            each.origin,
-            each.by_node,
+            item.name,
+            item.kind,
+            item.version,
+            item.short_digest,
+            coloured(item.verdict),
+            item.origin,
+            item.by_node,
         ]
-        for each in software
+        for item in software
     ]
     session.output.line()
     headers = ("SOFTWARE", "KIND", "VERSION", "MEASURED", "VERDICT", "ORIGIN", "VERIFIED BY NODE")
     session.output.table(headers, rows, "")
-    for each in software:
-        if each.reason:
-            session.output.line(f"{each.name}: {each.reason}")
+    for item in software:
+        if item.reason:
+            session.output.line(f"{item.name}: {item.reason}")
 
 
 def _show_trust(session: Session, node: node_pb2.Node) -> None:
-    """Shows the trust chain, the score with its reasons, hardware that differs, and why times are unknown."""
-    line = session.output.line
-    line()
+    """Prints the trust chain and score, hardware mismatches, compliance, and pending updates."""
+    print_line = session.output.line
+    print_line()
     if node.trust.steps:
-        line("trust chain:")
+        print_line("trust chain:")
     for step in node.trust.steps:
-        line(f"  {step.name:<16} {TRUST_BASES.get(step.basis, '?'):<16} {step.message}")
-    line(f"trust score: {trust_score(node)}")
+        print_line(
+            f"  {step.name:<16} {TRUST_BASIS_LABELS.get(step.basis, '?'):<16} {step.message}"
+        )
+    print_line(f"trust score: {format_trust_score(node)}")
     for reason in node.trust.reasons:
-        line(f"  at most {reason.score_limit:g}: {reason.message}")
-    accepted = []
-    for each in node.supply_chain.hardware_check.differences:
-        line(f"hardware: the {each.field} is {each.reported!r}, expected is {each.expected!r}")
-        accepted.append(f"--{each.field.replace('serial', 'hardware-serial')}={each.reported}")
-    if any(each.reason == "SERIAL_VANISHED" for each in node.trust.reasons):
-        line("hardware: the serial is no longer reported")
-        accepted.append("--hardware-serial=none")
-    if accepted:
-        line(f"  to accept it: souverixctl set node {node.id} {shlex.join(accepted)}")
+        print_line(f"  capped at {reason.score_limit:g}: {reason.message}")
+    accept_flags = []
+    for difference in node.supply_chain.hardware_check.differences:
+        print_line(
+            f"hardware: {difference.field} is {difference.reported!r}, expected {difference.expected!r}"
+        )
+        accept_flags.append(
+            f"--{difference.field.replace('serial', 'hardware-serial')}={difference.reported}"
+        )
+    if any(reason.reason == "SERIAL_VANISHED" for reason in node.trust.reasons):
+        print_line("hardware: the serial number is no longer reported")
+        accept_flags.append("--hardware-serial=none")
+    if accept_flags:
+        print_line(
+            f"  to accept the change: souverixctl set node {node.id} {shlex.join(accept_flags)}"
+        )
     if node.supply_chain.hardware_caveat:
-        line(f"hardware: {node.supply_chain.hardware_caveat}")
+        print_line(f"hardware: {node.supply_chain.hardware_caveat}")
     if compliance := format_compliance(node.drift):
-        line(f"compliance: {compliance}")
-    if waiting := _waiting(node):
-        line(f"waits for it: {waiting}")
-    for field, why in sorted(node.connectivity.unknown.items()):
-        line(f"{field} is unknown: {why}")
+        print_line(f"compliance: {compliance}")
+    if backlog := _format_backlog(node):
+        print_line(f"pending: {backlog}")
+    for field, explanation in sorted(node.connectivity.unknown.items()):
+        print_line(f"{field} is unknown: {explanation}")
 
 
-def _waiting(node: node_pb2.Node) -> str:
-    """Returns what waits for a node, such as "2 version updates, 1 rollout"."""
+def _format_backlog(node: node_pb2.Node) -> str:
+    """Formats a node's pending updates, such as "2 version updates, 1 rollout"."""
     backlog = node.connectivity.sync_debt.backlog
     counts = {
         "version update": backlog.version_updates,
@@ -364,25 +403,31 @@ def _waiting(node: node_pb2.Node) -> str:
     return ", ".join(counted(count, noun) for noun, count in counts.items() if count)
 
 
-def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
-    """Returns rows with the desired and the reported state of the node."""
+def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
+    """Builds the table rows that compare the node's desired and actual state."""
     actual, drift = node.actual_state, node.drift
     sources = dict(node.effective_desired_state.decided_by)
     # Equal versions can still differ in content.
-    differing = {
-        *(each.field for each in drift.component_drifts),
-        *(component_field(each.component, "target_version") for each in drift.version_drifts),
-        *(component_field(each.component, "configuration") for each in drift.config_drift.details),
+    drifting_fields = {
+        *(difference.field for difference in drift.component_drifts),
+        *(
+            component_field(difference.component, "target_version")
+            for difference in drift.version_drifts
+        ),
+        *(
+            component_field(difference.component, "configuration")
+            for difference in drift.config_drift.details
+        ),
     }
     rows: list[list[Cell]] = []
     for label, field, values in (
-        ("version", "target_version", _versions(node)),
-        ("configuration", "configuration", _configurations(node)),
+        ("version", "target_version", _compare_versions(node)),
+        ("configuration", "configuration", _compare_configurations(node)),
     ):
         for name, desired, reported in values:
             path = component_field(name, field)
             state = "" if desired in ("", reported) else "differs" if reported else "UNKNOWN"
-            state = "differs" if path in differing else state
+            state = "differs" if path in drifting_fields else state
             source = f" by {sources.pop(path)}" if path in sources else ""
             rows.append([f"{name} {label}", desired + source, reported, coloured(state)])
     rows += [
@@ -390,22 +435,30 @@ def _side_by_side(node: node_pb2.Node) -> list[list[Cell]]:
         for path, source in sorted(sources.items())
         if "configuration" in path.split(".")
     ]
-    rows.append(_policies(node))
+    rows.append(_build_policy_row(node))
     rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
     return rows
 
 
-def _policies(node: node_pb2.Node) -> list[Cell]:
-    """Returns a row with the desired and the active policy. The active version is shown if the two differ."""
-    actual, compared = node.actual_state, node.drift.policy_drift
-    in_force = f"{actual.policy} {actual.policy_version}".strip()
-    desired_text = f"{compared.policy} {compared.policy_version}".strip()
+def _build_policy_row(node: node_pb2.Node) -> list[Cell]:
+    """Builds the table row that compares the node's desired and active policy."""
+    actual, policy_drift = node.actual_state, node.drift.policy_drift
+    active_text = f"{actual.policy} {actual.policy_version}".strip()
+    desired_text = f"{policy_drift.policy} {policy_drift.policy_version}".strip()
     desired_text = desired_text or node.effective_desired_state.desired_state.policy
-    same = not desired_text or in_force in (desired_text, f"{desired_text} {actual.policy_version}")
-    # After a rollback, a node names no policy. Its compliance tells whether that matters.
-    is_compliant = node.drift.compliance.score == 1 and not in_force
-    difference = "differs" if in_force or compared.violations else "UNKNOWN"
-    return ["policy", desired_text, in_force, coloured("" if same or is_compliant else difference)]
+    is_match = not desired_text or active_text in (
+        desired_text,
+        f"{desired_text} {actual.policy_version}",
+    )
+    # A node reports no policy after a rollback. That is not flagged as long as the node is fully compliant.
+    is_compliant = node.drift.compliance.score == 1 and not active_text
+    difference = "differs" if active_text or policy_drift.violations else "UNKNOWN"
+    return [
+        "policy",
+        desired_text,
+        active_text,
+        coloured("" if is_match or is_compliant else difference),
+    ]
 
 
 def _short_hash(digest: str) -> str:
@@ -418,17 +471,20 @@ def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) 
     if timeline.next_page_token:
         session.output.note("older events are not shown; use a larger --events to see them")
     if timeline.earlier_events_missing:
-        session.output.note("the log no longer contains the first events")
+        session.output.note("the earliest events are no longer retained")
 
 
-def _show_why(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
+def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
     reply = session.connection.call(request)
 
     def show() -> None:
-        value = _as_text(MessageToDict(reply.value)) if reply.HasField("value") else "not set"
+        value = _format_value(MessageToDict(reply.value)) if reply.HasField("value") else "not set"
         session.output.line(f"{reply.field}: {value}")
         session.output.line()
-        columns = {**REASONS, "CONTENT": lambda reason: _declared(reason.event, reply.field)}
+        columns = {
+            **EXPLANATION_COLUMNS,
+            "CONTENT": lambda reason: _format_declared_value(reason.event, reply.field),
+        }
         show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)

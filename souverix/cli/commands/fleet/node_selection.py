@@ -1,4 +1,4 @@
-"""Changes all nodes that options select, one after the other."""
+"""Applies a change sequentially to every node selected by --domain, --filter or -l."""
 
 from __future__ import annotations
 
@@ -15,81 +15,86 @@ from souverix.formatting import counted
 from souverix.settings.options import combined
 from souverix.v1 import node_pb2
 
-#: The options of a command that changes one node or many.
+#: The options shared by commands that can change either one node or a selection.
 selection_options = combined(options.target_options, yes_option)
 
 
-def selects_many(name: str, option_values: Mapping[str, Any]) -> bool:
-    """Tells whether options select the nodes, instead of a name. Raises `BadInput` unless exactly one of them does."""
+def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
+    """Returns whether the nodes are selected by options rather than by name. Raises `BadInput` if by both or
+    neither.
+    """
     is_selection = bool(option_values["domain"] or option_values["filter"])
     if bool(name) == is_selection:
         raise BadInput(
-            "both a node and a selection are given" if name else "no node is named",
-            "name one node, or select many with --domain, --filter or -l",
+            "a node name cannot be combined with a node selector" if name else "no node specified",
+            "either specify one node, or select nodes with --domain, --filter or -l",
         )
     if option_values["include_subtree"] and not option_values["domain"]:
-        raise BadInput("--subtree needs --domain", "name the domain")
+        raise BadInput("--subtree requires --domain", "DROPHINT")
     if is_selection and (option_values["etag"] or options.is_given("request_id")):
-        raise BadInput("--etag and --request-id are for one node", "remove them, or name the node")
+        raise BadInput(
+            "--etag and --request-id can only be used with a single named node", "DROPHINT"
+        )
     return is_selection
 
 
-def change_selected(
+def change_selected_nodes(
     session: Session,
     option_values: Mapping[str, Any],
     change: Callable[[str, Mapping[str, Any]], object],
 ) -> None:
-    """Counts the selected nodes, asks for confirmation, and calls `change` with each node's name and the options.
+    """Lists the selected nodes, asks for confirmation, and calls `change` with each node's name and the options.
 
-    Raises `ClientError` if some could not be changed, and what `confirm` raises.
+    Raises `ClientError` if any node could not be changed. Errors from the confirmation prompt propagate.
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
     fill(request, option_values)
     request.for_change = "phase" in request.filter
     nodes = session.connection.fetch_all(request).nodes
     output = session.output
-    by_domain = Counter(node.domain for node in nodes)
+    counts_by_domain = Counter(node.domain for node in nodes)
     if output.is_table:
-        rows = [(name, str(count)) for name, count in by_domain.items()]
+        rows = [(name, str(count)) for name, count in counts_by_domain.items()]
         excludes_subtree = request.domain and not request.include_subtree
-        hint = ": --subtree includes the domains below" if excludes_subtree else ""
-        output.table(("DOMAIN", "NODES"), rows, f"no node matches{hint}")
+        hint = "; add --subtree to include subdomains" if excludes_subtree else ""
+        output.table(("DOMAIN", "NODES"), rows, f"no matching nodes{hint}")
     confirm(session, len(nodes), option_values)
-    refused: dict[str, str] = {}
-    unknown: dict[str, str] = {}
+    rejections: dict[str, str] = {}
+    unknown_outcomes: dict[str, str] = {}
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
                 change(node.name, {**option_values, "request_id": None})
             except Refused as error:
-                failures = unknown if error.outcome_unknown else refused
+                failures = unknown_outcomes if error.outcome_unknown else rejections
                 failures[node.id] = str(error)
     is_dry_run = option_values["validate_only"]
     if not output.is_table:
         output.document(
             {
-                "domains": dict(by_domain),
-                "refused": refused,
-                "outcomeUnknown": list(unknown),
+                "domains": dict(counts_by_domain),
+                "refused": rejections,
+                "outcomeUnknown": list(unknown_outcomes),
                 "dryRun": is_dry_run,
             }
         )
     else:
         for heading, failures in (
-            ("NOT POSSIBLE BECAUSE", refused),
-            ("OUTCOME UNKNOWN BECAUSE", unknown),
+            ("ERROR", rejections),
+            ("ERROR (OUTCOME UNKNOWN)", unknown_outcomes),
         ):
             if failures:
                 output.table(("NODE", heading), list(failures.items()), "")
-    changed = counted(len(nodes) - len(refused) - len(unknown), "node")
+    changed = counted(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
     output.note("nothing was changed" if is_dry_run else f"{changed} changed")
-    if unknown:
+    if unknown_outcomes:
         raise ClientError(
-            f"it is unknown whether {len(unknown)} of {counted(len(nodes), 'node')} changed",
-            "repeat the command, which is safe for nodes that have changed",
+            f"the outcome is unknown for {len(unknown_outcomes)} of {counted(len(nodes), 'node')}",
+            "run the command again; this is safe for nodes that were already changed",
         )
-    if refused:
+    if rejections:
         raise ClientError(
-            f"{len(refused)} of {counted(len(nodes), 'node')} cannot be changed",
-            "repeat this when the reasons are gone: it does no harm to the others",
+            f"{len(rejections)} of {counted(len(nodes), 'node')} could not be changed",
+            "fix the listed errors and run the command again; this is safe for nodes that were "
+            "already changed",
         )

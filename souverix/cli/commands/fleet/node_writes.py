@@ -1,4 +1,4 @@
-"""Writes of nodes: their creation, their domain, their desired state, and the key of their agent."""
+"""Commands that create and move nodes, set their desired state, and reset their agent key."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2
 
-_OVERRIDE = FieldMask(paths=["desired_state", "etag"])
+_DESIRED_STATE_MASK = FieldMask(paths=["desired_state", "etag"])
 
 
 @verbs.create.command("node")
 @click.argument("node_id", metavar="[NODE]", required=False)
 @option("--domain DOMAIN", "The node's domain. Default: the controller's own domain.")
-@options.file_option("The node's spec, or a whole node")
+@options.file_option("A node spec or a complete node")
 @combined(*NODES.spec_options)
 @options.write_options
 def create_node(session: Session, file: str | None, **given: Any) -> None:
-    """Register a node. Without an id, the controller creates one.
+    """Register a node. If NODE is omitted, the controller generates an ID.
 
     \b
     souverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway --tag lab
@@ -60,7 +60,9 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
 @options.reason_option
 @options.change_options
 def move_node(session: Session, **given: Any) -> None:
-    """Move a node to another domain. The master-of-record of the nearest domain above both domains decides.
+    """Move a node to another domain.
+
+    The move is committed by the master-of-record of the two domains' nearest common ancestor.
 
     \b
     souverixctl set placement a1-gw-1 --domain edge-zone-a2 --reason "rewired"
@@ -74,18 +76,21 @@ def move_node(session: Session, **given: Any) -> None:
 @declaration_options
 @option(
     "--policy ID",
-    "Policy bundle that the node should follow. It is looked up in the node's domain, then in the domains above.",
+    "Policy for the node to follow. Looked up in the node's domain first, then in its ancestors.",
 )
 @options.constraint_options
-@option("--replace", "Replace the whole desired state. Without other flags, this removes it.")
+@option(
+    "--replace",
+    "Replace the entire desired state instead of merging. With no other options, clears the desired state.",
+)
 @options.change_options
 def set_desired_state(
     session: Session, name: str, replace: bool, etag: str | None, **given: Any
 ) -> None:
-    """Override the policies for one node. Options change only the fields that they name.
+    """Set one node's desired state, overriding its policies.
 
-    Concurrent changes to other fields are kept. With --etag, the write instead fails with exit code 4 if the node has
-    changed since you read that etag.
+    Only the fields that you specify are changed, and concurrent changes to other fields are preserved. With --etag, the
+    write instead fails with exit code 4 if the node has changed since you read that etag.
 
     \b
     souverixctl set desired-state a1-gw-1 --version sip=2.1.0
@@ -102,7 +107,7 @@ def set_desired_state(
         set_paths = fill(changed.desired_state, given)
         if edits:
             if not replace:
-                _, current = NODES.fetch(session, name, read_mask=_OVERRIDE)
+                _, current = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
                 changed.desired_state.components.MergeFrom(current.desired_state.components)
                 changed.etag = etag or current.etag
             edits.apply_to(
@@ -110,7 +115,9 @@ def set_desired_state(
             )
             set_paths.append("components")
         if not set_paths and not replace:
-            raise BadInput("no change is given", "name a field, such as --version sip=2.1.0")
+            raise BadInput(
+                "no changes specified", "set at least one field, such as --version sip=2.1.0"
+            )
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
         request.update_mask.paths[:] = paths
         return send(session, request, given)
@@ -124,12 +131,12 @@ def set_desired_state(
 @options.required_reason_option
 @options.change_options
 def delete_agent_key(session: Session, **given: Any) -> None:
-    """Remove the pinned key of a node's agent. The next key that an agent presents for this node is pinned.
+    """Reset a node's pinned agent key. The next key that an agent presents for this node is pinned instead.
 
-    Use this if an agent has lost its state directory. Make sure that the right agent connects next.
+    Use this if an agent has lost its state directory. Make sure that the legitimate agent is the next one to connect.
 
     \b
     souverixctl delete agent-key a1-gw-1 --reason "disk replaced"
     """
     reply = send(session, node_pb2.ResetAgentKeyRequest(), given)
-    present_write(session, reply, f"key of the agent of node {reply.node.id} removed")
+    present_write(session, reply, f"agent key of node {reply.node.id} removed")

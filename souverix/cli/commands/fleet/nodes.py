@@ -1,4 +1,4 @@
-"""Nodes: get, set, edit, delete, label and wait. `node` describes one, and `node_writes` has the other writes."""
+"""The get, set, edit, delete, label and wait commands for nodes. See also `node` and `node_writes`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import completion, listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.fleet.node_selection import (
-    change_selected,
+    change_selected_nodes,
+    is_bulk_selection,
     selection_options,
-    selects_many,
 )
 from souverix.cli.editing import (
     ABOUT_LABELS,
@@ -57,13 +57,13 @@ POLICY_INDEPENDENT_FIELDS = FieldMask(
     + ["trust.certificate_chain", "trust.runtime_attestation", "trust.sbom_lineage"]
 )
 
-PLACEMENT = FieldMask(paths=["id", "domain"])
+PLACEMENT_MASK = FieldMask(paths=["id", "domain"])
 
 Reply = TypeVar("Reply")
 
 
-def mode(node: node_pb2.Node) -> Cell:
-    """Returns the connectivity mode. If the node's controller cannot be reached, returns since when it is unknown."""
+def format_connectivity_mode(node: node_pb2.Node) -> Cell:
+    """Formats the connectivity mode, or the last known mode and its age if the node's controller is unreachable."""
     connectivity = node.connectivity
     if not connectivity.HasField("unreachable_since_time"):
         return word(connectivity.link, "mode")
@@ -75,8 +75,8 @@ def mode(node: node_pb2.Node) -> Cell:
     )
 
 
-def last_seen(node: node_pb2.Node) -> str:
-    """Returns the age of the last contact. Only the node's controller knows that of a linked node."""
+def format_last_seen(node: node_pb2.Node) -> str:
+    """Formats the time since the last contact. For a connected node, only its own controller knows that time."""
     connectivity = node.connectivity
     if connectivity.HasField("last_seen_time"):
         return age(connectivity, "last_seen_time")
@@ -85,28 +85,28 @@ def last_seen(node: node_pb2.Node) -> str:
     return "linked" if is_linked(connectivity.link) else age(connectivity.link, "last_seen_time")
 
 
-def health(node: node_pb2.Node) -> Cell:
-    """Returns the reported health. That of a node which is not known to be linked is marked as old."""
+def format_health(node: node_pb2.Node) -> Cell:
+    """Formats the reported health, prefixed with "was" if the node is not known to be connected."""
     runtime = node.actual_state.runtime
     if runtime.health and is_out_of_touch(node.connectivity):
         return f"was {enum_field_name(runtime, 'health')}"
     return word(runtime, "health")
 
 
-def trust_score(node: node_pb2.Node) -> str:
+def format_trust_score(node: node_pb2.Node) -> str:
     """Returns the trust score, or "?" if it is unknown."""
     return f"{node.trust.trust_score:g}" if node.trust.HasField("trust_score") else "?"
 
 
-def drift_score(node: node_pb2.Node) -> str:
-    """Returns the drift score, or "?" if it is unknown. Differences that wait for a rollout have no score."""
+def format_drift_score(node: node_pb2.Node) -> str:
+    """Returns the drift score, or "?" if it is unknown. Differences that are awaiting a rollout do not add to it."""
     if node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING and not node.drift.score:
         return "0 (out of date)"
-    unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
-    return "?" if unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
+    is_unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
+    return "?" if is_unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
 
 
-def _desired_versions(node: node_pb2.Node) -> str:
+def _format_desired_versions(node: node_pb2.Node) -> str:
     versions = declared_versions(node.effective_desired_state.desired_state)
     return format_versions({name: version for name, version in versions.items() if version})
 
@@ -122,33 +122,33 @@ NODES = Resource(
     columns={
         "ID": "id",
         Minor("DOMAIN"): "domain",
-        "MODE": mode,
+        "MODE": format_connectivity_mode,
         "PHASE": "lifecycle.phase",
-        Minor("DESIRED"): _desired_versions,
+        Minor("DESIRED"): _format_desired_versions,
         "ACTUAL": lambda node: format_versions(reported_versions(node.actual_state)),
-        Minor("DRIFT"): drift_score,
-        Minor("HEALTH"): health,
-        Minor("SEEN"): last_seen,
-        "BACK": lambda node: due(node.connectivity, "return_eta"),
+        Minor("DRIFT"): format_drift_score,
+        Minor("HEALTH"): format_health,
+        Minor("SEEN"): format_last_seen,
+        "NEXT CONTACT": lambda node: due(node.connectivity, "return_eta"),
         Minor("KIND"): "spec.kind",
         Minor("AS OF"): "as_of_time",
-        "MARKS": marks,
+        "FLAGS": marks,
         **reported_columns(),
-        Wide("TRUST"): trust_score,
+        Wide("TRUST"): format_trust_score,
         Wide("LABELS"): labels,
     },
     spec_options=(
-        option("--kind", "Kind of the node.", type=options.EnumChoice(node_pb2.NodeKind)),
-        option("--display-name NAME", "Name shown to people."),
+        option("--kind", "Node kind.", type=options.EnumChoice(node_pb2.NodeKind)),
+        option("--display-name NAME", "Human-readable name."),
         option(
             "--component-type NAME",
             "The component whose version is shown as the node's version, such as sip.",
         ),
-        option("--region REGION", "Region where the node is, for people."),
-        option("--zone ZONE", "Zone where the node is, for people."),
+        option("--region REGION", "Region where the node is located (informational)."),
+        option("--zone ZONE", "Zone where the node is located (informational)."),
         option(
             "--hardware-serial NUMBER",
-            "Registered serial number, or `none` if the host tells none.",
+            "Registered serial number, or `none` if the host does not report one.",
             "hardware__serial",
         ),
         option("--manufacturer NAME", "Registered manufacturer.", "hardware__manufacturer"),
@@ -158,7 +158,7 @@ NODES = Resource(
     ),
 )
 NODES.add_set("--zone north --tag lab --tag gateway")
-NODES.add_delete("This is final: the id of the node cannot be used again.")
+NODES.add_delete("This cannot be undone, and the node ID cannot be reused.")
 add_edit(NODES)
 
 
@@ -169,7 +169,8 @@ add_edit(NODES)
 @option("--order-by FIELDS", "Fields to sort by, such as 'score desc, version'. Default: id.")
 @option(
     "--count-by FIELD",
-    "Count the nodes by the values of a field, which is written as in filters. Without --limit, 20 values are shown.",
+    "Count nodes grouped by this field, using the same field names as --filter. Shows 20 groups "
+    "unless --limit is set.",
     "group_by",
 )
 @projections.window_options()
@@ -193,11 +194,11 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
         present_rows(session, reply, NODES.columns, [reply.node])
         return
     if given["group_by"]:
-        _count(session, given)
+        _show_node_counts(session, given)
         return
     request = node_pb2.ListNodesRequest()
     if name:
-        request.domain = NODES.fetch(session, name, read_mask=PLACEMENT)[1].domain
+        request.domain = NODES.fetch(session, name, read_mask=PLACEMENT_MASK)[1].domain
     show = partial(listing.send_list, session, request, given, NODES.columns, "no nodes", name)
     if not given["watch"]:
         is_basic = session.output.format in (Format.TABLE, Format.NAME)
@@ -205,9 +206,9 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 
-#: Maximum number of groups in a count.
+#: The maximum number of groups that --count-by can request.
 MAX_GROUPS = 1000
-COUNTS: Columns = {
+COUNT_COLUMNS: Columns = {
     "VALUE": "value",
     "NODES": "counts.node_count",
     "DRIFTING": "counts.drifting_node_count",
@@ -215,7 +216,7 @@ COUNTS: Columns = {
 }
 
 
-def _count(session: Session, option_values: Mapping[str, Any]) -> None:
+def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> None:
     options.refuse_others(
         "--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit"
     )
@@ -227,16 +228,16 @@ def _count(session: Session, option_values: Mapping[str, Any]) -> None:
     if reply.HasField("other"):
         rows.append(node_pb2.NodeGroup(value="(others)", counts=reply.other))
     rows.append(node_pb2.NodeGroup(value="(all)", counts=reply.total))
-    present_rows(session, reply, COUNTS, rows)
+    present_rows(session, reply, COUNT_COLUMNS, rows)
     note_freshness(session, reply)
 
 
 def _fetch_without_stale_policies(
     session: Session, request: Any, fetch: Callable[[], Reply]
 ) -> Reply:
-    """Returns the answer of `fetch`. Raises Refused.
+    """Returns the result of `fetch`, which must send `request`. Raises Refused.
 
-    If --current was given and policies are out of reach, it asks again without the fields that depend on policies.
+    If --current is set and the policies cannot be confirmed as current, retries without the policy-dependent fields.
     """
     try:
         return fetch()
@@ -245,7 +246,7 @@ def _fetch_without_stale_policies(
             raise
         request.read_mask.CopyFrom(POLICY_INDEPENDENT_FIELDS)
         reply = fetch()
-        session.output.note(f"without DESIRED and DRIFT: {refused.message}")
+        session.output.note(f"DESIRED and DRIFT are omitted: {refused.message}")
         return reply
 
 
@@ -272,33 +273,36 @@ def _label_nodes(session: Session, arguments: Sequence[str], **given: Any) -> No
     def write(node: str, given: Mapping[str, Any]) -> Any:
         return write_labels(session, NODES, node, changes, given)
 
-    if selects_many(name, given):
-        change_selected(session, given, write)
+    if is_bulk_selection(name, given):
+        change_selected_nodes(session, given, write)
     else:
         NODES.present_write(session, write(name, given), name, "labeled", given)
 
 
 def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
-    """A `waiting.Check` in which the controller evaluates the conditions. Raises `Refused`."""
+    """Implements `waiting.Check` for nodes, with conditions evaluated as server-side filters. Raises `Refused`."""
     try:
-        node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT)).node
+        node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node
     except Refused as refused:
-        # A deleted node has a domain. Any other may live where this controller cannot see it.
+        # The error includes a domain only if the node was deleted. Otherwise the node may exist in a domain that this
+        # controller cannot see.
         if refused.code is StatusCode.NOT_FOUND and "domain" not in refused.metadata:
-            return "the controller does not know it"
+            return "the node was not found on this controller"
         raise
     if not filters:
         return ""
-    conditions = " AND ".join(f"({each})" for each in filters)
+    conditions = " AND ".join(f"({condition})" for condition in filters)
     request = node_pb2.ListNodesRequest(
-        domain=node.domain, filter=f'{conditions} AND id = "{node.id}"', read_mask=PLACEMENT
+        domain=node.domain, filter=f'{conditions} AND id = "{node.id}"', read_mask=PLACEMENT_MASK
     )
-    return "" if client.fetch_all(request).nodes else f"it does not match {', '.join(filters)}"
+    return (
+        "" if client.fetch_all(request).nodes else f"the node does not match {', '.join(filters)}"
+    )
 
 
 add_wait(
     NODES,
     "mode=LIVE",
     _check_filters,
-    "A filter as for `get nodes`, such as mode=LIVE or 'version >= 2.1'",
+    "A filter in `get nodes` syntax, such as mode=LIVE or 'version >= 2.1'",
 )

@@ -16,7 +16,11 @@ import click
 from rich.progress import Progress
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.blobs import MAX_BREAKS, fetch, save
+from souverix.cli.commands.fleet.blobs import (
+    MAX_STALLED_ATTEMPTS,
+    download_and_verify,
+    download_to_path,
+)
 from souverix.cli.results import columns_of, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -85,7 +89,7 @@ def release_files(file: IO[bytes], name: str) -> ReleaseFiles:
 def download_to(session: Session, digest: str, file: IO[bytes]) -> None:
     """Downloads a payload, and verifies it. Raises NotIntact and Refused."""
     request = payload_pb2.DownloadPayloadRequest(digest=digest)
-    fetch(session, request, file, MAX_PAYLOAD_BYTES, partial(_download, session))
+    download_and_verify(session, request, file, MAX_PAYLOAD_BYTES, partial(_download, session))
 
 
 def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
@@ -150,7 +154,7 @@ def _upload(
             stalls += 1
             is_retryable = refused.is_retryable_elsewhere or refused.reason in _RESUMABLE
             is_waiting = stored_bytes > 0 and time.monotonic() < moved_s + RETRY_FOR_S
-            if not is_retryable or (stalls > MAX_BREAKS and not is_waiting):
+            if not is_retryable or (stalls > MAX_STALLED_ATTEMPTS and not is_waiting):
                 raise
         else:
             for replica, reason in sorted(reply.pending_replicas.items()):
@@ -237,7 +241,7 @@ def get_payload(session: Session, digest: str, path: str | None, replace: bool) 
     souverixctl get payload sha256:9f86d0… --out rempart-1.4.7.deb
     """
     if path:
-        save(
+        download_to_path(
             session,
             payload_pb2.DownloadPayloadRequest(digest=digest),
             path,

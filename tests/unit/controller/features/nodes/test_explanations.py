@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToDict
 
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.writes.proposal import Proposal
-from souverix.cli.commands.fleet.drift import field_rows
+from souverix.cli.commands.fleet.drift import build_field_rows
 from souverix.v1 import (
     connectivity_pb2,
     history_pb2,
@@ -165,7 +165,7 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
     actual.components.add(name="agent", version="1.4")
     await report(upgraded, actual, ACTUAL_STATE)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
-    shown = [str(row[0]) for row in field_rows(node.drift)]
+    shown = [str(row[0]) for row in build_field_rows(node.drift)]
     assert set(shown) == {
         "components.app.target_version", "policy_version",
         "components.app.configuration.stir.mode", 'components.app.configuration.stir."a.b"',
