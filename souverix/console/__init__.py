@@ -1,1 +1,1 @@
-"""The console: shows a fleet in a browser. It knows only the client, and what its user may see."""
+"""The web console. It uses only the public API, with the permissions of the signed-in user."""

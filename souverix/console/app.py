@@ -1,4 +1,4 @@
-"""The console of one user: its pages, their rendering, and actions."""
+"""Page routing, rendering and form handling for a single user's console."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from souverix.client.rollouts import nodes_in
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
-from souverix.console.desk import Desk, form_of
-from souverix.console.forms.action import plain_denial
-from souverix.console.lists import export
+from souverix.console.desk import FormHandler, parse_form
+from souverix.console.forms.action import simplify_denial
+from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
 from souverix.console.pages import (
     attention,
@@ -50,21 +50,21 @@ from souverix.console.pages import (
     vulnerabilities,
 )
 from souverix.console.pages.graph.page import show_graph
-from souverix.console.past import in_present, keep_time
-from souverix.console.view import PageLoader, View
+from souverix.console.past import apply_point_in_time, live_view_url
+from souverix.console.view import PageLoader, PageView
 from souverix.formatting import format_whole_duration, is_out_of_touch
 
 
-async def _resource_page(
+async def _show_resource_page(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    # Not at the top: the first screen does not wait for the commands.
-    from souverix.console.resources.pages import show
+) -> PageView:
+    # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
+    from souverix.console.resources.pages import show_resources
 
-    return await show(client, path, query)
+    return await show_resources(client, path, query)
 
 
-#: The first address that matches decides.
+#: Page loaders by URL pattern. The first matching pattern wins.
 PAGES: Mapping[str, PageLoader] = {
     "/": domains.show_domain,
     "/domains/{domain}": domains.show_domain,
@@ -86,16 +86,16 @@ PAGES: Mapping[str, PageLoader] = {
     "/nodes/{node}/packages": packages.find_packages,
     "/nodes/{node}/history": node.list_history,
     "/nodes/{node}/logs": logs.show_log,
-    "/find": search.find,
+    "/find": search.show_results,
     "/domains/{domain}/enrollments": enrollments.list_enrollments,
     "/nodes/{node}/why": node.explain_value,
     "/commands/{command}": commands.show_command,
-    "/domains/{domain}/{collection}": _resource_page,
-    "/domains/{domain}/{collection}/{id}": _resource_page,
+    "/domains/{domain}/{collection}": _show_resource_page,
+    "/domains/{domain}/{collection}/{id}": _show_resource_page,
 }
 
-#: Pages that can show a past time.
-PAGES_WITH_PAST = {
+#: Pages that support a point-in-time view through the `at` query parameter.
+POINT_IN_TIME_PAGES = {
     "/",
     "/domains/{domain}",
     "/domains/{domain}/nodes",
@@ -106,47 +106,47 @@ PAGES_WITH_PAST = {
     "/find",
 }
 
-#: Reason of a refusal: a domain had too many nodes to be read back.
+#: The error reason for a point-in-time query on a domain with too many nodes.
 HISTORY_QUERY_TOO_LARGE = "HISTORY_QUERY_TOO_LARGE"
 
 _ERROR_PAGES = {
     StatusCode.UNIMPLEMENTED: ("This controller does not support this page", 404),
     StatusCode.NOT_FOUND: ("Not found", 404),
-    StatusCode.INVALID_ARGUMENT: ("Not understood", 400),
-    StatusCode.PERMISSION_DENIED: ("You may not see this", 403),
-    StatusCode.OUT_OF_RANGE: ("This is not known of the past", 404),
-    StatusCode.UNAUTHENTICATED: ("The controller does not accept your sign-in", 403),
+    StatusCode.INVALID_ARGUMENT: ("Invalid request", 400),
+    StatusCode.PERMISSION_DENIED: ("Permission denied", 403),
+    StatusCode.OUT_OF_RANGE: ("History not available", 404),
+    StatusCode.UNAUTHENTICATED: ("Authentication failed", 403),
 }
 
-#: Pages whose last content is kept: more than a person has open at once.
+#: Number of rendered pages cached per user. This is more than a user typically has open.
 MAX_CACHED_PAGES = 16
 
-#: Pages of one person that are loaded at once. Others hardly notice if somebody opens hundreds.
+#: Limits concurrent page loads per user, so that one user with hundreds of tabs cannot starve the others.
 MAX_CONCURRENT_LOADS = 8
 
-#: Most fields of a form, and the longest one: an address to go back to, with a long filter.
+#: Size limits for ordinary forms. The longest expected field is a return URL that contains a long filter.
 MAX_FIELDS = 16
 MAX_FIELD_BYTES = 16 * 1024
 
-#: The same for actions, which only people who have signed in can send. A field can hold a whole configuration.
+#: Size limits for action forms, which require authentication. A field can contain a whole configuration.
 MAX_ACTION_FIELDS = 64
 MAX_ACTION_FIELD_BYTES = 256 * 1024
 
-_HERE = Path(__file__).parent
+_PACKAGE_DIR = Path(__file__).parent
 
 
-class _Refusal(str):
-    """The content of a page that the person may not see any more."""
+class _DeniedContent(str):
+    """The rendered error page for a user who has lost access to the requested page."""
 
     __slots__ = ()
 
 
 class Renderer:
-    """Renders pages. All consoles of a program share it."""
+    """Renders page templates. All consoles in a process share one renderer."""
 
     def __init__(self) -> None:
         self._templates = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(_HERE / "templates"),
+            loader=jinja2.FileSystemLoader(_PACKAGE_DIR / "templates"),
             autoescape=True,
             trim_blocks=True,
             lstrip_blocks=True,
@@ -154,154 +154,168 @@ class Renderer:
         )
         self._templates.globals |= {
             "nodes_in": nodes_in,
-            "rollout_address": rollouts.address_of,
+            "rollout_address": rollouts.rollout_url,
             "declared_versions": declared_versions,
             "reported_versions": reported_versions,
             "format_versions": format_versions,
             "field_label": comparison.field_label,
-            "rollout_state": rollouts.state_of,
-            "rollout_cause": rollouts.cause_in,
+            "rollout_state": rollouts.format_rollout_state,
+            "rollout_cause": rollouts.format_rollout_reason,
             "frame": frame,
             "MODES": display.MODES,
             "ACTIONS": ACTIONS,
-            "mode_bar": charts.mode_bar,
-            "progress": charts.progress,
-            "share": charts.share,
-            "replay_bar": charts.replay,
+            "mode_bar": charts.draw_mode_bar,
+            "progress": charts.draw_progress_bar,
+            "share": charts.draw_fraction_bar,
+            "replay_bar": charts.draw_replay_bar,
             "percent": display.format_percent,
-            "label": display.label,
+            "label": display.enum_label,
             "is_out_of_touch": is_out_of_touch,
             "format_action": commands.format_action,
             "audit": audit,
-            "step_of": attention.step_of,
-            "answer": commands.answer_of,
+            "step_of": attention.next_step_link,
+            "answer": commands.format_result,
             "duration": format_whole_duration,
         }
         self._templates.filters |= {
-            "age": _age,
-            "due": _due,
+            "age": _format_age,
+            "due": _format_due,
             "rfc3339": display.format_time,
             "date": display.format_date,
-            "words": display.words,
-            "sentence": display.sentence,
+            "words": display.humanize_name,
+            "sentence": display.humanize_message,
             "short_name": display.short_name,
-            "tone": display.tone,
-            "in_present": in_present,
+            "tone": display.state_tone,
+            "in_present": live_view_url,
             "number": display.format_number,
             "query": urlencode,
         }
 
-    def render(self, view: View) -> str:
-        """Returns the content of a page."""
+    def render(self, view: PageView) -> str:
+        """Renders a view's template, without the surrounding page layout."""
         template = self._templates.get_template(f"{view.template}.html")
         return template.render(title=view.title, **view.values)
 
     def page(
         self,
         request: Request,
-        view: View,
+        view: PageView,
         status: int = 200,
         content: str = "",
         live: str = "",
         console: Console | None = None,
     ) -> Response:
-        """Returns a whole page. `content` is that of the view, if it is rendered already."""
+        """Renders a view as a complete HTML page, including the header and menu.
+
+        Args:
+            request: The request, which determines the theme, the active menu entry and the point in time.
+            view: The view to render.
+            status: The HTTP status code.
+            content: The view's HTML, if the caller has already rendered it.
+            live: The URL of the page to poll for updates, or empty for a static page.
+            console: The user's console, or None before sign-in.
+        """
         at = request.query_params.get("at", "")
         values = {
             "content": content or self.render(view),
             "view": view,
             "live": live,
-            "here": address_of(request),
+            "here": relative_url(request),
             "entry": frame.menu_entry(request.url.path),
             "at": at,
             "theme": request.cookies.get("theme", ""),
             "console": console,
             "notice": console.desk.take_notice() if console else "",
         }
-        html = self.render(View("base", view.title, values))
-        return HTMLResponse(keep_time(html, at) if at else html, status)
+        html = self.render(PageView("base", view.title, values))
+        return HTMLResponse(apply_point_in_time(html, at) if at else html, status)
 
 
 class Console:
-    """The pages and actions of one person, whose rights `client` has. `person` is shown if there can be several."""
+    """Serves one user's pages and actions through `client`, which carries that user's credentials.
+
+    `user_name` is displayed on the sign-out button, and is empty for a single-user console.
+    """
 
     def __init__(self, client: AsyncClient, renderer: Renderer, person: str = "") -> None:
         self.client = client
         self.person = person
-        #: The domain of the last page that had one. The menu of other pages leads there.
+        #: The most recently viewed domain. Pages without a domain of their own use it for their menu links.
         self.domain = ""
-        #: In all forms. Other sites do not know it, so they cannot send one in the person's name.
+        #: The CSRF token, included in every form that writes.
         self.form_token = secrets.token_hex()
-        self.desk = Desk(client)
+        self.desk = FormHandler(client)
         self._renderer = renderer
         self._live = LivePages(self._content)
         self._load_limit = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
-        #: The last content of the pages seen last, for when the controller is unreachable.
+        #: Recently rendered pages by URL, displayed as stale content while the controller is unreachable.
         self._last_content: dict[str, str] = {}
 
     # Pages.
 
     async def show(self, request: Request) -> Response:
-        """Shows the page at an address."""
-        address = address_of(request)
+        """Serves the requested page, or a CSV export of one of its lists."""
+        url = relative_url(request)
         try:
-            view = await self._load(address)
+            view = await self._load(url)
             if key := request.query_params.get("export"):
-                return export(view, key, request.url.path.removeprefix("/domains"))
+                return export_csv(view, key, request.url.path.removeprefix("/domains"))
         except ClientError as error:
             return self._page(request, *_error_page(error))
         is_live = view.is_live and not request.query_params.get("at")
-        return self._page(request, view, live=address if is_live else "")
+        return self._page(request, view, live=url if is_live else "")
 
-    async def _load(self, address: str) -> View:
-        """Returns the page at an address. Raises `ClientError`."""
-        parts = urlsplit(address)
+    async def _load(self, url: str) -> PageView:
+        """Runs the page loader that matches a URL. Raises `ClientError` if the URL is invalid or an RPC fails."""
+        parts = urlsplit(url)
         scope = {"type": "http", "method": "GET", "path": parts.path}
         for route, load in _ROUTES:
-            match, found = route.matches(scope)
+            match, route_scope = route.matches(scope)
             if match is Match.FULL:
                 query = dict(parse_qsl(parts.query))
-                if query.get("at") and route.path not in PAGES_WITH_PAST:
-                    return View("no-past", "Only known of now", {})
+                if query.get("at") and route.path not in POINT_IN_TIME_PAGES:
+                    return PageView("no-past", "Point-in-time view not supported", {})
                 try:
                     async with self._load_limit:
-                        return await load(self.client, found["path_params"], query)
+                        return await load(self.client, route_scope["path_params"], query)
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except Refused as refused:
                     if refused.reason != HISTORY_QUERY_TOO_LARGE:
                         raise
-                    domain = found["path_params"].get("domain", "")
+                    domain = route_scope["path_params"].get("domain", "")
                     return await domains.show_children(
                         self.client, domain, query["at"], refused.message
                     )
-        return View("empty", "Not found", {})
+        return PageView("empty", "Not found", {})
 
-    async def _content(self, address: str) -> str:
-        """Renders the changing part of a page. Without a controller, it shows what was known, and says so."""
+    async def _content(self, url: str) -> str:
+        """Renders a page for a live update, or its cached content with a warning if the controller is unreachable."""
         try:
-            view = await self._load(address)
+            view = await self._load(url)
         except ClientError as error:
             error_page, status = _error_page(error)
             if status < 500:
-                # Who may not see the page any more does not see it when the controller is gone, either.
-                self._last_content.pop(address, None)
+                # Evict the cached copy, so that a user who has lost access cannot see it during a later outage.
+                self._last_content.pop(url, None)
                 content = self._renderer.render(error_page)
-                return _Refusal(content) if status == 403 else content
-            last_content = self._last_content.get(address, "")
+                return _DeniedContent(content) if status == 403 else content
+            last_content = self._last_content.get(url, "")
             return self._renderer.render(
-                View("unreachable", "", {"error": str(error), "last_content": last_content})
+                PageView("unreachable", "", {"error": str(error), "last_content": last_content})
             )
-        return self._cached(address, self._renderer.render(view))
+        return self._cached(url, self._renderer.render(view))
 
-    def _cached(self, address: str, content: str) -> str:
-        self._last_content.pop(address, None)
-        self._last_content[address] = content
+    def _cached(self, url: str, content: str) -> str:
+        self._last_content.pop(url, None)
+        self._last_content[url] = content
         if len(self._last_content) > MAX_CACHED_PAGES:
             del self._last_content[next(iter(self._last_content))]
         return content
 
-    def _page(self, request: Request, view: View, status: int = 200, live: str = "") -> Response:
+    def _page(
+        self, request: Request, view: PageView, status: int = 200, live: str = ""
+    ) -> Response:
         content = self._renderer.render(view)
         self.domain = view.path[-1] if view.path else self.domain
         if live:
@@ -310,10 +324,10 @@ class Console:
         return self._renderer.page(request, view, status, content, live, self)
 
     async def update(self, request: Request) -> Response:
-        """Answers an open page with its present content, unless it has that already or none is ready yet."""
-        html = await self._live.content(local_address(request.query_params.get("page", "")))
-        if isinstance(html, _Refusal):
-            # The page then stops asking. Each time would be a refusal in the audit log.
+        """Responds to a live update poll with the page's content, or with 204 if it is unchanged or not ready."""
+        html = await self._live.content(sanitize_local_url(request.query_params.get("page", "")))
+        if isinstance(html, _DeniedContent):
+            # A 403 stops the polling. Otherwise, every poll would add a denied request to the audit log.
             return HTMLResponse(html, 403)
         digest = hashlib.sha256(html.encode()).hexdigest()[:32]
         if not html or digest == request.query_params.get("shown"):
@@ -323,70 +337,70 @@ class Console:
     # Actions.
 
     def has_valid_token(self, form: Mapping[str, object]) -> bool:
-        """Tells whether a form comes from one of these pages."""
+        """Returns whether a submitted form contains this console's CSRF token."""
         return hmac.compare_digest(str(form.get("token", "")).encode(), self.form_token.encode())
 
     async def act(self, request: Request) -> Response:
-        """Shows what an action would do, or does it after a confirmation."""
-        given: ImmutableMultiDict[str, Any] = request.query_params
+        """Previews an action, or executes it if the user has confirmed the preview."""
+        parameters: ImmutableMultiDict[str, Any] = request.query_params
         if request.method == "POST":
-            given = await request.form(
+            parameters = await request.form(
                 max_files=0, max_fields=MAX_ACTION_FIELDS, max_part_size=MAX_ACTION_FIELD_BYTES
             )
-        form = form_of(given.multi_items())
+        form = parse_form(parameters.multi_items())
         is_sent = request.method == "POST" and self.has_valid_token(form)
-        form |= {"back": local_address(form.get("back", "")), "token": self.form_token}
+        form |= {"back": sanitize_local_url(form.get("back", "")), "token": self.form_token}
         try:
-            answer = await self.desk.answer(request.path_params["action"], form, is_sent=is_sent)
+            response = await self.desk.answer(request.path_params["action"], form, is_sent=is_sent)
         except ClientError as error:
             return self._page(request, *_error_page(error))
-        if answer is None:
-            return self._page(request, View("empty", "Not found", {}), 404)
-        if answer.view:
-            return self._page(request, answer.view)
-        return RedirectResponse(answer.address, 303)
+        if response is None:
+            return self._page(request, PageView("empty", "Not found", {}), 404)
+        if response.view:
+            return self._page(request, response.view)
+        return RedirectResponse(response.address, 303)
 
 
 @jinja2.pass_context
-def _age(context: jinja2.runtime.Context, time: Timestamp) -> str:
-    """Returns how long ago a time was, as seen from the time that the page shows."""
+def _format_age(context: jinja2.runtime.Context, time: Timestamp) -> str:
+    """Formats a timestamp's age, relative to the point in time that the page displays."""
     past = context.get("past")
     return display.format_age(time, past.ToDatetime(UTC) if past else None)
 
 
 @jinja2.pass_context
-def _due(context: jinja2.runtime.Context, time: Timestamp) -> str:
-    """Returns how long it is until a time, as seen from the time that the page shows."""
+def _format_due(context: jinja2.runtime.Context, time: Timestamp) -> str:
+    """Formats the time remaining until a timestamp, relative to the point in time that the page displays."""
     past = context.get("past")
     return display.format_due(time, past.ToDatetime(UTC) if past else None)
 
 
-def address_of(request: Request) -> str:
-    """Returns the path of a request, with its query."""
+def relative_url(request: Request) -> str:
+    """Returns the request's path and query string."""
     query = request.url.query
     return f"{request.url.path}?{query}" if query else request.url.path
 
 
-def local_address(address: str) -> str:
-    """Returns the address if it leads to this console, and the first page otherwise."""
-    # Browsers leave out tabs and line ends, and read "\" as "/": both could make it the address of another host.
+def sanitize_local_url(address: str) -> str:
+    """Returns `url` if it is a path on this console, and "/" otherwise. This prevents open redirects."""
+    # Browsers strip tabs and newlines, and treat "\" as "/". Either could turn a path into "//other-host".
     is_local = address[:1] == "/" and address[1:2].isprintable() and address[1:2] not in ("/", "\\")
     return address if is_local else "/"
 
 
 async def read_form(request: Request) -> Mapping[str, object]:
-    """Returns the fields of a form, if it is not larger than those of our pages."""
+    """Parses a submitted form, enforcing `MAX_FIELDS` and `MAX_FIELD_BYTES`."""
     return await request.form(max_files=0, max_fields=MAX_FIELDS, max_part_size=MAX_FIELD_BYTES)
 
 
-def _error_page(error: ClientError) -> tuple[View, int]:
-    """Returns the page for an error of the client, and the HTTP status."""
-    title, status = "The controller does not answer", 502
+def _error_page(error: ClientError) -> tuple[PageView, int]:
+    """Returns the error page and HTTP status code for a client error."""
+    title, status = "Controller unavailable", 502
     if isinstance(error, BadInput):
         title, status = _ERROR_PAGES[StatusCode.INVALID_ARGUMENT]
     elif isinstance(error, Refused):
         title, status = _ERROR_PAGES.get(error.code, (title, status))
-    return View("error", title, {"error": plain_denial(str(error))}), status
+    return PageView("error", title, {"error": simplify_denial(str(error))}), status
 
 
 async def _no_endpoint(request: Request) -> Response:

@@ -1,6 +1,6 @@
-"""Finds the console of the user who sends a request.
+"""Authenticates browser requests and maps them to their users' consoles.
 
-`KeyAuthenticator` is for a console with one user. `sign_in.SignInAuthenticator` is for a shared one.
+A single-user console uses `KeyAuthenticator`. A shared console uses `sign_in.SignInAuthenticator`.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from souverix.console.app import Console, Renderer
-from souverix.console.view import View
+from souverix.console.view import PageView
 
 
 class Authenticator(Protocol):
-    """Maps the requests of browsers to the consoles of their users."""
+    """Maps a browser request to the console of the user who sent it."""
 
-    #: Names under which browsers reach the program. A foreign name that leads here is refused.
+    #: Allowed values of the Host header. Other hosts are rejected to prevent DNS rebinding.
     hosts: Sequence[str]
-    #: What everybody can reach, such as the address for signing in.
+    #: Routes that do not require authentication, such as the sign-in page.
     routes: Sequence[Route]
 
     async def authenticate(self, request: Request) -> Console | Response:
-        """Returns the console of the person who sends a request, or the response to somebody unknown."""
+        """Returns the authenticated user's console, or a response to send instead, such as the sign-in page."""
 
 
 class KeyAuthenticator:
-    """Opens one console to whoever has the key.
+    """Grants access to a single-user console to any browser that presents the access key.
 
-    The key is in the first address, and then in a cookie, which other sites cannot use.
+    The key is passed in the initial URL, and then stored in a SameSite cookie.
     """
 
     hosts: Sequence[str] = ("127.0.0.1", "localhost", "[::1]")
@@ -45,7 +45,7 @@ class KeyAuthenticator:
 
     async def authenticate(self, request: Request) -> Console | Response:
         """See `Authenticator`."""
-        # Browsers send a cookie to all ports of a host, where other consoles may be.
+        # Cookies are shared across ports, so include the port in the name to allow several consoles on one host.
         cookie = f"key-{request.url.port}"
         if self._is_key(request.query_params.get("key", "")):
             response = RedirectResponse(request.url.path, 303)
@@ -53,7 +53,7 @@ class KeyAuthenticator:
             return response
         if self._is_key(request.cookies.get(cookie, "")):
             return self._console
-        return self._renderer.page(request, View("locked", "Locked", {}), 403)
+        return self._renderer.page(request, PageView("locked", "Access key required", {}), 403)
 
     def _is_key(self, key: str) -> bool:
         return hmac.compare_digest(key.encode(), self._key.encode())

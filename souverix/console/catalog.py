@@ -1,40 +1,41 @@
-"""The actions that pages declare, by the name in their address."""
+"""The catalog of page-specific actions, keyed by the name in their `/do/NAME` URL."""
 
 from __future__ import annotations
 
 from souverix.console.forms import node_actions
-from souverix.console.forms.action import Action, Panel
+from souverix.console.forms.action import FormAction, Panel
 from souverix.console.pages import authority, conflicts, enrollments, rollout_actions
 
-_ITEM = Panel("attention-preview")
+_ATTENTION_PREVIEW = Panel("attention-preview")
 
 ACTIONS = {
     **node_actions.COMMANDS,
-    "acknowledge": Action(
+    "acknowledge": FormAction(
         "Acknowledge",
-        "The item leaves the list, and comes back if the problem gets worse.",
+        "Hides the attention item unless the problem gets worse.",
         "set attention {name} --state acknowledged",
-        preview=_ITEM,
+        preview=_ATTENTION_PREVIEW,
         needs_reason=True,
     ),
-    "snooze": Action(
+    "snooze": FormAction(
         "Snooze",
-        "The item comes back in 4 hours if the problem lasts.",
+        "Hides the attention item for 4 hours.",
         "set attention {name} --state snoozed --duration 4h",
-        preview=_ITEM,
+        preview=_ATTENTION_PREVIEW,
         needs_reason=True,
     ),
-    "reopen": Action(
-        "Open again",
-        "The item is back in the list for everybody.",
+    "reopen": FormAction(
+        "Reopen",
+        "Returns the attention item to the open list for all users.",
         "set attention {name} --state open",
-        preview=_ITEM,
+        preview=_ATTENTION_PREVIEW,
     ),
     **conflicts.ACTIONS,
     **enrollments.ACTIONS,
-    "cancel-command": Action(
+    "cancel-command": FormAction(
         "Cancel command",
-        "Nodes that do not have it yet do not get it. Others are asked to stop, and may still finish.",
+        "Stops further deliveries. Nodes that already received the command are asked to stop, but "
+        "may still finish it.",
         "command cancel {name}",
     ),
     **node_actions.TRANSITIONS,

@@ -1,4 +1,4 @@
-"""Takes the forms of one person, one after the other, and answers a repeated one as it did the first time."""
+"""Processes a user's form submissions one at a time, and deduplicates repeated submissions."""
 
 from __future__ import annotations
 
@@ -10,58 +10,65 @@ from collections.abc import Iterable
 
 from souverix.client import AsyncClient
 from souverix.console.catalog import ACTIONS
-from souverix.console.forms.action import Answer, Form
+from souverix.console.forms.action import Form, FormResponse
 
-#: Answers that are kept for a double click or a reload. Later, the controller still knows the id of the request.
-MAX_ANSWERS = 16
+#: Number of responses cached to handle double clicks and reloads. The controller deduplicates older submissions by
+#: request ID.
+MAX_CACHED_RESPONSES = 16
 
 
-def form_of(items: Iterable[tuple[str, object]]) -> dict[str, str]:
-    """Returns the fields of a query or a body. The values of a repeated field are on a line each."""
+def parse_form(items: Iterable[tuple[str, object]]) -> dict[str, str]:
+    """Converts query or body parameters to a form, joining the values of a repeated field with newlines."""
     values = defaultdict(list)
     for name, value in items:
         values[name].append(str(value).replace("\r\n", "\n"))
-    return {name: "\n".join(filter(None, each)) for name, each in values.items()}
+    return {name: "\n".join(filter(None, lines)) for name, lines in values.items()}
 
 
-class Desk:
-    """The forms of the person whose rights `client` has."""
+class FormHandler:
+    """Handles one user's forms. `client` carries that user's credentials."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self._turn = asyncio.Lock()
-        self._answers: dict[str, Answer] = {}
+        self._answers: dict[str, FormResponse] = {}
         self._notice = ""
 
-    async def answer(self, name: str, form: Form, *, is_sent: bool) -> Answer | None:
-        """Returns the answer to a form, or None if there is no such action. Raises `ClientError`."""
-        # Not at the top: the first screen does not wait for the commands.
-        from souverix.console.forms.submission import Submission
-        from souverix.console.resources.actions import action_named
+    async def answer(self, name: str, form: Form, *, is_sent: bool) -> FormResponse | None:
+        """Previews or executes the action `name`, and returns the response, or None if the action does not exist.
 
-        action = ACTIONS.get(name) or action_named(name)
+        Raises:
+            ClientError: If the form's targets are invalid or cannot be read.
+        """
+        # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
+        from souverix.console.forms.submission import FormSubmission
+        from souverix.console.resources.actions import build_resource_action
+
+        action = ACTIONS.get(name) or build_resource_action(name)
         if action is None:
             return None
         form_id = (is_sent and form.get("form_id")) or secrets.token_hex(16)
-        # Who goes back in the browser sends other values under the same id.
+        # The key includes the values, because the browser's Back button lets a user reuse a form ID with new input.
         key = hashlib.sha256(repr((name, form_id, sorted(form.items()))).encode()).hexdigest()
         async with self._turn:
-            answer = self._answers.get(key)
-            if answer is None:
-                submission = Submission(self._client, action, {**form, "form_id": form_id})
-                answer = await submission.answer(is_sent=is_sent)
-            if answer.notice:
-                # A result can have a secret, which is not kept.
-                repeated = Answer(
-                    None, form["back"], "This was done already. Its result is shown only once."
+            response = self._answers.get(key)
+            if response is None:
+                submission = FormSubmission(self._client, action, {**form, "form_id": form_id})
+                response = await submission.answer(is_sent=is_sent)
+            if response.notice:
+                # A result panel can contain a secret, so cache a redirect instead.
+                duplicate_response = FormResponse(
+                    None,
+                    form["back"],
+                    "This form was already submitted. Its result is shown only once.",
                 )
-                self._answers[key] = repeated if action.result else answer
-                self._notice = answer.notice if answer.address else ""
-            if len(self._answers) > MAX_ANSWERS:
+                self._answers[key] = duplicate_response if action.result else response
+                self._notice = response.notice if response.address else ""
+            if len(self._answers) > MAX_CACHED_RESPONSES:
                 del self._answers[next(iter(self._answers))]
-            return answer
+            return response
 
     def take_notice(self) -> str:
-        """Returns what the last form has done, once."""
+        """Returns and clears the success message from the last submission."""
         notice, self._notice = self._notice, ""
         return notice

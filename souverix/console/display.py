@@ -1,4 +1,4 @@
-"""How the console shows enums, times and numbers."""
+"""Formats enums, timestamps and numbers for display."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from souverix.v1.connectivity_pb2 import ConnectivityMode
 
 
 class ModeStyle(NamedTuple):
-    """How a connectivity mode is shown. Colour never stands alone: the symbol and the label go with it."""
+    """The label and symbol of a connectivity mode, so that colour is never the only indicator."""
 
     label: str
     symbol: str
@@ -53,13 +53,13 @@ _TONES = {
 
 _ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}
 
-_AUTONOMY = {
+_AUTONOMY_LABELS = {
     "can_operate_isolated": "manage nodes",
     "can_modify_policies": "change policies",
     "can_deploy_versions": "set versions",
 }
 
-_FOR_MACHINES = re.compile(
+_RAW_API_VALUE = re.compile(
     r'"[^"]*"|`[^`]*`'
     r"|(?P<time>\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)"
     r"|(?<!\S)(?P<count>[1-9]\d{3,8})(?=( of \d+)? nodes\b)"
@@ -67,49 +67,50 @@ _FOR_MACHINES = re.compile(
 )
 
 
-def label(message: Message, field: str, number: int | None = None) -> str:
-    """Returns the value of an enum field, or another `number` of its enum: "in spec" for DRIFT_STATE_IN_SPEC.
+def enum_label(message: Message, field: str, number: int | None = None) -> str:
+    """Returns the display label of an enum field's value, such as "in spec" for DRIFT_STATE_IN_SPEC.
 
-    It is empty for the unspecified value, and for one of a later release.
+    If `number` is given, it is used instead of the field's value. Unspecified and unrecognized values have an empty
+    label.
     """
     enum: Any = message.DESCRIPTOR.fields_by_name[field].enum_type
     number = getattr(message, field) if number is None else number
-    return words(enum_name(enum, number)) if number in enum.values_by_number else ""
+    return humanize_name(enum_name(enum, number)) if number in enum.values_by_number else ""
 
 
-def words(name: str) -> str:
-    """Returns the name of an enum's value or of a field as words: "in spec" for IN_SPEC and DRIFT_STATE_IN_SPEC."""
+def humanize_name(name: str) -> str:
+    """Converts an enum value or field name to words, such as "in spec" for IN_SPEC or DRIFT_STATE_IN_SPEC."""
     short = _enum_names().get(name, name)
-    return " ".join(each if each in _ACRONYMS else each.lower() for each in short.split("_"))
+    return " ".join(word if word in _ACRONYMS else word.lower() for word in short.split("_"))
 
 
-def sentence(text: str) -> str:
-    """Returns a text of the API with its enum names, times, numbers of nodes and resource names as people write them.
+def humanize_message(text: str) -> str:
+    """Rewrites the enum names, timestamps, node counts and resource names in an API message for display.
 
-    What is in double quotes or backticks stays: it is somebody's data.
+    Text in double quotes or backticks is user data, and is left unchanged.
     """
 
-    def plain(found: re.Match[str]) -> str:
-        if found["time"]:
+    def format_match(match: re.Match[str]) -> str:
+        if match["time"]:
             try:
-                return format_date(datetime.fromisoformat(found[0]))
+                return format_date(datetime.fromisoformat(match[0]))
             except (ValueError, OverflowError):
-                return found[0]
-        if found["count"]:
-            return format_number(int(found[0]))
-        if found["name"]:
-            return short_name(found[0])
-        return words(found[0]) if found[0] in _enum_names() else found[0]
+                return match[0]
+        if match["count"]:
+            return format_number(int(match[0]))
+        if match["name"]:
+            return short_name(match[0])
+        return humanize_name(match[0]) if match[0] in _enum_names() else match[0]
 
-    for flag, allowed in _AUTONOMY.items():
-        text = text.replace(f"has no autonomy ({flag}) to decide this", f"may not {allowed}")
-        text = text.replace(f"has no autonomy ({flag}) to write", f"may not {allowed}")
-    return _FOR_MACHINES.sub(plain, text)
+    for flag, operation in _AUTONOMY_LABELS.items():
+        text = text.replace(f"has no autonomy ({flag}) to decide this", f"may not {operation}")
+        text = text.replace(f"has no autonomy ({flag}) to write", f"may not {operation}")
+    return _RAW_API_VALUE.sub(format_match, text)
 
 
 @cache
 def _enum_names() -> dict[str, str]:
-    """Returns the short name of each enum value of the API, by its full and its short name."""
+    """Maps both the full and the short name of every API enum value to the short name."""
     names = {}
     for module in pkgutil.iter_modules(v1.__path__, "souverix.v1."):
         if module.name.endswith("_pb2"):
@@ -121,17 +122,17 @@ def _enum_names() -> dict[str, str]:
 
 
 def short_name(name: str) -> str:
-    """Returns the id in the name of a resource: "n1" for "nodes/n1"."""
+    """Returns the ID from a resource name, such as "n1" for "nodes/n1"."""
     return name.rpartition("/")[2]
 
 
-def tone(word: str) -> str:
-    """Returns the style of a state as `label` names it: "good", "warn", "bad", or none."""
+def state_tone(word: str) -> str:
+    """Returns the CSS class for a state label: "good", "warn", "bad", or an empty string."""
     return next((style for style, states in _TONES.items() if word.lower() in states), "")
 
 
 def format_age(time: Timestamp, now: datetime | None = None) -> str:
-    """Returns how long ago a time was, such as "4m". It has no seconds, so that pages seldom change."""
+    """Formats a timestamp's age, such as "4m". Seconds are omitted so that live pages change less often."""
     if not time.seconds:
         return ""
     age_s = (now or datetime.now(UTC)).timestamp() - time.seconds
@@ -139,16 +140,18 @@ def format_age(time: Timestamp, now: datetime | None = None) -> str:
 
 
 def format_due(time: Timestamp, now: datetime | None = None) -> str:
-    """Returns how long it is until something is expected, such as "in 4m"; "now" once that time has come."""
-    left_s = time.seconds - (now or datetime.now(UTC)).timestamp()
-    if left_s >= 60:
-        return f"in {format_whole_duration(left_s)}"
-    return "in < 1m" if left_s > 0 else "now"
+    """Formats the time remaining until a timestamp, such as "in 4m", or returns "now" if it has passed."""
+    remaining_s = time.seconds - (now or datetime.now(UTC)).timestamp()
+    if remaining_s >= 60:
+        return f"in {format_whole_duration(remaining_s)}"
+    return "in < 1m" if remaining_s > 0 else "now"
 
 
 def parse_time(text: str) -> Timestamp | None:
-    """Parses a time in UTC as browsers send it, such as "2026-12-24T08:00". Returns None if it is empty. Raises
-    `ValueError`.
+    """Parses a UTC time from a browser input, such as "2026-12-24T08:00". Returns None for an empty string.
+
+    Raises:
+        ValueError: If the time is not in ISO 8601 format.
     """
     if not text:
         return None
@@ -158,33 +161,38 @@ def parse_time(text: str) -> Timestamp | None:
 
 
 def format_time(time: Timestamp) -> str:
-    """Returns a time in UTC as in RFC 3339, to the second; empty if it is not set."""
+    """Formats a timestamp as RFC 3339 in UTC, with second precision. Returns an empty string if it is unset."""
     if not time.seconds:
         return ""
     return datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def format_date(time: Timestamp | datetime, *, seconds: bool = False) -> str:
-    """Returns a time for people: "24 Dec 2026, 08:00 UTC"; empty if it is not set. Without a zone, it is in UTC."""
+    """Formats a time such as "24 Dec 2026, 08:00 UTC", or returns an empty string if it is unset.
+
+    A naive datetime is assumed to be in UTC.
+    """
     if isinstance(time, Timestamp):
         return format_date(time.ToDatetime(), seconds=seconds) if time.seconds else ""
-    at = time.astimezone(UTC) if time.tzinfo else time
-    clock = f"{at:%H:%M:%S}" if seconds else f"{at:%H:%M}"
-    return f"{at.day} {at:%b %Y}, {clock} UTC"
+    utc_time = time.astimezone(UTC) if time.tzinfo else time
+    clock = f"{utc_time:%H:%M:%S}" if seconds else f"{utc_time:%H:%M}"
+    return f"{utc_time.day} {utc_time:%b %Y}, {clock} UTC"
 
 
 def format_number(value: float) -> str:
-    """Returns a number with separators: "1,000,000"."""
+    """Formats a number with thousands separators, such as "1,000,000"."""
     return f"{value:,}"
 
 
 def format_percent(part: int, whole: int) -> str:
-    """Returns a share. A few of many are never "0 %", and nearly all are never "100 %"."""
+    """Formats `part / whole` as a percentage, without ever rounding down to 0 % or up to 100 %."""
     if not part or not whole:
         return "0 %"
-    share = 100 * part / whole
-    if share < 0.1:
+    percentage = 100 * part / whole
+    if percentage < 0.1:
         return "< 0.1 %"
-    if part < whole and share > 99.9:
+    if part < whole and percentage > 99.9:
         return "> 99.9 %"
-    return f"{share:.1f} %" if share < 10 or 99 < share < 100 else f"{share:.0f} %"
+    return (
+        f"{percentage:.1f} %" if percentage < 10 or 99 < percentage < 100 else f"{percentage:.0f} %"
+    )

@@ -1,4 +1,4 @@
-"""What stands around each page: the menu, the styles and the scripts."""
+"""The layout shared by all pages: the menu, style sheets and scripts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 STATIC = Path(__file__).parent / "static"
 
-#: The groups of the menu. An entry is an address below that of a domain, and its title.
+#: The menu groups. Each maps a path, relative to the domain's URL, to a title.
 MENU = (
     {"": "Overview", "/nodes": "Nodes", "/graph": "Graph", "/attention": "Attention"},
     {
@@ -16,20 +16,20 @@ MENU = (
         "/software": "Software",
         "/vulnerabilities": "Vulnerabilities",
     },
-    {"/conflicts": "Conflicts", "/authority": "Who decides", "/outages": "While you were apart"},
+    {"/conflicts": "Conflicts", "/authority": "Authority", "/outages": "Outages"},
     {"/audit": "Audit log", "/role-bindings": "Access", "/more": "More"},
 )
 
-#: Style sheets by name. A page contains "console" and the one with the name of its template: a browser that had to
-#: ask for them would draw the page later.
+#: Style sheets by name. A page inlines "console" and the sheet named after its template, which avoids render-blocking
+#: requests.
 STYLES = {path.stem: path.read_text("utf-8") for path in sorted(STATIC.glob("*.css"))}
 
-#: Names of the scripts. A page gets them by the same rule.
+#: Script names. A page loads "console" and the script named after its template.
 SCRIPTS = {path.stem for path in STATIC.glob("*.js")}
 
 
 def menu_entry(path: str) -> str:
-    """Returns the entry of the menu that a page belongs to: "/nodes" for "/domains/a/nodes" and for "/nodes/n1"."""
+    """Returns the menu entry for a URL path, such as "/nodes" for both "/domains/a/nodes" and "/nodes/n1"."""
     parts = path.split("/")[1:]
     name = "".join(parts[2:3]) if parts[0] == "domains" else parts[0]
     name = "role-bindings" if name == "bindings" else name

@@ -1,4 +1,4 @@
-"""Lists: one page of rows, the total, the ways to other pages, and the whole list as CSV."""
+"""Pagination and CSV export for lists."""
 
 from __future__ import annotations
 
@@ -14,143 +14,165 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.responses import Response, StreamingResponse
 
 from souverix.client import AsyncClient, BadInput
-from souverix.console.view import View
+from souverix.console.view import PageView
 
-#: Rows on a page: about two screens.
+#: Rows per page, which fill about two screens.
 PAGE_SIZE = 50
 
-#: Rows that an export asks for at once: the most that the API gives.
+#: Rows per RPC during an export. This is the API's maximum page size.
 EXPORT_PAGE_SIZE = 1000
 
-#: The columns of an export: each heading, and how to get its cell from a row.
+#: Maps each column heading to a function that extracts the cell value from a row.
 Columns = Mapping[str, Callable[[Any], object]]
 
 
 @dataclass(frozen=True)
 class Listing:
-    """One page of a list. It can be exported if it is one of the values of a `View`."""
+    """One page of a list. Any listing among a `PageView`'s values can be exported as CSV."""
 
     rows: Sequence[Any]
-    #: How many rows the earlier pages have.
+    #: The number of rows on previous pages.
     skipped: int
-    #: Rows of all pages; None if that is not known.
+    #: The total number of rows, or None if it is unknown.
     total: int | None
-    #: What `key` is in the address of the next page; empty on the last one.
+    #: The value of the `key` parameter for the next page, or empty on the last page.
     next_page: str
-    #: The parameter of the address that selects the page. Two lists side by side differ in it.
+    #: The query parameter that selects the page. Each list in a view needs its own key.
     key: str
     query: Mapping[str, str]
     columns: Columns
-    #: Yields all rows of the list, in parts.
+    #: Yields all rows of the list, in batches.
     read_all: Callable[[], AsyncIterator[Sequence[Any]]]
-    #: The answer of the API for this page.
+    #: The API response for this page.
     reply: Any = None
 
     def address(self, page: str = "", **changes: str) -> str:
-        """Returns the address of a page of this list, by default the first, with the same filter and order."""
-        # `keep_time` adds the time to all links.
+        """Returns the URL of a page (by default the first), preserving the filter and sort order."""
+        # Omit `at`, because `apply_point_in_time` adds it to all links.
         query = {**self.query, "at": "", self.key: page, **changes}
         return "?" + urlencode({name: value for name, value in query.items() if value})
 
 
-def _first_list(reply: Any) -> Sequence[Any]:
+def _first_repeated_field(reply: Any) -> Sequence[Any]:
     return list(getattr(reply, next(f.name for f in reply.DESCRIPTOR.fields if f.is_repeated)))
 
 
-async def paged(
+async def fetch_page(
     client: AsyncClient,
     request: Any,
     query: Mapping[str, str],
     columns: Columns,
     *,
-    rows: Callable[[Any], Sequence[Any]] = _first_list,
+    rows: Callable[[Any], Sequence[Any]] = _first_repeated_field,
     total: Callable[[Any], int] = lambda reply: getattr(reply, "total_size", 0),
     key: str = "page",
     size: int | None = None,
 ) -> Listing:
-    """Returns the page that `query` selects of a list that the API orders. Raises `ClientError`.
+    """Fetches one page of a list that the API paginates.
 
-    `rows` and `total` read an answer. A total that is less than the rows which were seen counts as unknown.
+    Args:
+        client: The user's API client.
+        request: The list request. Its page token and page size are overridden.
+        query: The URL's query parameters.
+        columns: The columns for CSV export.
+        rows: Extracts the rows from a response. Defaults to the first repeated field.
+        total: Extracts the total row count from a response. If more pages follow, a total that does not exceed the rows
+            seen so far is treated as unknown.
+        key: The query parameter that selects the page.
+        size: Rows per page. Defaults to `PAGE_SIZE`.
+
+    Raises:
+        ClientError: If the page parameter is invalid or the RPC fails.
     """
 
     async def read(token: str, size: int) -> Any:
-        sent = copy.deepcopy(request)
-        sent.page_token, sent.page_size = token, size
-        return await client.call(sent)
+        page_request = copy.deepcopy(request)
+        page_request.page_token, page_request.page_size = token, size
+        return await client.call(page_request)
 
     async def read_all() -> AsyncIterator[Sequence[Any]]:
-        part = await read("", EXPORT_PAGE_SIZE)
-        yield rows(part)
-        while part.next_page_token:
-            part = await read(part.next_page_token, EXPORT_PAGE_SIZE)
-            yield rows(part)
+        page = await read("", EXPORT_PAGE_SIZE)
+        yield rows(page)
+        while page.next_page_token:
+            page = await read(page.next_page_token, EXPORT_PAGE_SIZE)
+            yield rows(page)
 
-    skipped, token = _position(query.get(key, ""))
+    skipped, token = _parse_page(query.get(key, ""))
     reply = await read(token, size or PAGE_SIZE)
-    found, told = rows(reply), total(reply)
-    seen = skipped + len(found)
+    page_rows, reported_total = rows(reply), total(reply)
+    seen_count = skipped + len(page_rows)
     if reply.next_page_token:
-        count, next_page = told if told > seen else None, f"{seen}.{reply.next_page_token}"
+        count, next_page = (
+            reported_total if reported_total > seen_count else None,
+            f"{seen_count}.{reply.next_page_token}",
+        )
     else:
-        count, next_page = (told or seen) if token else seen, ""
-    return Listing(found, skipped, count, next_page, key, query, columns, read_all, reply)
+        count, next_page = (reported_total or seen_count) if token else seen_count, ""
+    return Listing(page_rows, skipped, count, next_page, key, query, columns, read_all, reply)
 
 
-def sliced(
+def paginate(
     rows: Sequence[Any], query: Mapping[str, str], columns: Columns, *, key: str = "page"
 ) -> Listing:
-    """Returns the page that `query` selects of a list that is here whole, and in order. Raises `BadInput`."""
+    """Returns the page of the in-memory list `rows` that the `key` parameter in `query` selects.
+
+    Raises:
+        BadInput: If the page parameter is invalid.
+    """
 
     async def read_all() -> AsyncIterator[Sequence[Any]]:
         yield rows
 
-    skipped, _ = _position(query.get(key, ""))
-    if skipped >= len(rows):  # The list has become shorter.
+    skipped, _ = _parse_page(query.get(key, ""))
+    if skipped >= len(rows):  # The list has shrunk, so show its last page.
         skipped = max(len(rows) - 1, 0) // PAGE_SIZE * PAGE_SIZE
     end = skipped + PAGE_SIZE
     next_page = str(end) if end < len(rows) else ""
     return Listing(rows[skipped:end], skipped, len(rows), next_page, key, query, columns, read_all)
 
 
-def _position(page: str) -> tuple[int, str]:
-    """Returns how many rows come before a page, and its token."""
+def _parse_page(page: str) -> tuple[int, str]:
+    """Parses a page parameter into the row offset and the API page token."""
     skipped, _, token = (page or "0").partition(".")
     if not skipped.isdecimal():
-        raise BadInput("the list has no such page; open the list again from the menu")
+        raise BadInput("invalid page parameter; reopen the list from the menu")
     return int(skipped), token
 
 
-def export(view: View, key: str, name: str) -> Response:
-    """Returns the whole of a list of a view as the file `name`.csv. Raises `BadInput` if it has no such list.
+def export_csv(view: PageView, key: str, name: str) -> Response:
+    """Streams all rows of the view's listing `key` as a CSV file called `name`.
 
-    If the controller fails in the middle, the download fails: a part never passes for the whole.
+    If an RPC fails midway, the download is aborted, so that a truncated file cannot be mistaken for a complete one.
+
+    Raises:
+        BadInput: If the view has no such listing.
     """
-    lists = {each.key: each for each in view.values.values() if isinstance(each, Listing)}
-    if key not in lists:
-        raise BadInput("this page has no such list to export")
-    columns = lists[key].columns
+    listings = {value.key: value for value in view.values.values() if isinstance(value, Listing)}
+    if key not in listings:
+        raise BadInput("the list to export does not exist on this page")
+    columns = listings[key].columns
 
-    async def lines() -> AsyncIterator[str]:
-        yield _csv([columns])
-        async for rows in lists[key].read_all():
-            yield _csv([cell(row) for cell in columns.values()] for row in rows)
+    async def generate_csv() -> AsyncIterator[str]:
+        yield _format_csv([columns])
+        async for rows in listings[key].read_all():
+            yield _format_csv([cell(row) for cell in columns.values()] for row in rows)
 
-    name = "".join(each if each.isascii() and each.isalnum() else "-" for each in name).strip("-")
+    name = "".join(char if char.isascii() and char.isalnum() else "-" for char in name).strip("-")
     headers = {"Content-Disposition": f'attachment; filename="{name or "list"}.csv"'}
-    return StreamingResponse(lines(), headers=headers, media_type="text/csv")
+    return StreamingResponse(generate_csv(), headers=headers, media_type="text/csv")
 
 
-def _csv(rows: Iterable[Iterable[object]]) -> str:
+def _format_csv(rows: Iterable[Iterable[object]]) -> str:
     text = io.StringIO()
-    csv.writer(text).writerows(map(_cell, row) for row in rows)
+    csv.writer(text).writerows(map(_format_cell, row) for row in rows)
     return text.getvalue()
 
 
-def _cell(value: object) -> object:
+def _format_cell(value: object) -> object:
     if isinstance(value, Timestamp):
         return Timestamp(seconds=value.seconds).ToJsonString() if value.seconds else ""
     if value is None or isinstance(value, int | float):
         return value
-    # Nodes and other people write these texts, and a spreadsheet would run them as formulas.
+    # Prevent CSV injection: spreadsheets would evaluate untrusted strings from nodes and users as formulas.
     text = str(value)
     return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text

@@ -1,4 +1,4 @@
-"""One-time codes that pass a sign-in by certificate from `souverixctl auth login` to the browser."""
+"""One-time codes that transfer a certificate-based sign-in from `souverixctl auth login` to the browser."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ import time
 from dataclasses import replace
 
 from souverix.client import AsyncClient, BadInput, Context
-from souverix.console.oidc import Tokens
+from souverix.console.oidc import UserTokens
 from souverix.v1 import access_pb2
 
-#: Time for opening the address in a browser.
+#: How long the user has to open the sign-in URL.
 CODE_TTL_S = 60
 
-#: Codes that wait for a browser. Above it, the oldest ends.
+#: Maximum number of unredeemed codes. At the limit, the oldest code is dropped.
 MAX_CODES = 100
 
-#: Tokens that the controller checks at once.
+#: Maximum number of concurrent token verification requests to the controller.
 MAX_CONCURRENT_CHECKS = 4
 
 
 class LoginCodes:
-    """Issues a code for each token. A browser can redeem it once."""
+    """Exchanges tokens for short-lived codes that a browser can redeem once."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._pending: dict[str, tuple[float, Tokens]] = {}
-        #: Anybody can send tokens, and each costs the controller a connection.
+        self._pending: dict[str, tuple[float, UserTokens]] = {}
+        #: Unauthenticated clients can submit tokens, and each verification opens a connection to the controller.
         self._check_limit = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
 
     async def issue(self, token: str) -> str:
-        """Returns the code for a token that somebody signed with a certificate. Raises `ClientError`."""
+        """Verifies a token signed with a user certificate, and returns a code. Raises `ClientError` on failure."""
         if not token or not token.isascii():
-            raise BadInput("there is no token")
+            raise BadInput("the bearer token is missing or malformed")
         async with self._check_limit, AsyncClient(replace(self._context, token=token)) as client:
             identity = await client.call(access_pb2.WhoAmIRequest())
         kind, _, name = identity.principal.partition(":")
         if kind != "user":
-            raise BadInput(f"{identity.principal} has no certificate")
-        # People of two domains can have the same name.
-        person = f"with a certificate: {name} of {identity.issued_by}"
-        tokens = Tokens(token, "", person, name, identity.expire_time.ToMicroseconds() / 1e6)
+            raise BadInput(f"{identity.principal} is not authenticated by a user certificate")
+        # Include the issuer, because users in different domains can have the same name.
+        user_id = f"certificate user {name} issued by {identity.issued_by}"
+        tokens = UserTokens(token, "", user_id, name, identity.expire_time.ToMicroseconds() / 1e6)
         if len(self._pending) >= MAX_CODES:
             del self._pending[next(iter(self._pending))]
         code = secrets.token_urlsafe()
@@ -49,12 +49,12 @@ class LoginCodes:
         return code
 
     def person(self, code: str) -> str:
-        """Returns what the person with this code is called, or an empty text if it is not valid any more."""
+        """Returns the user name for a code, or an empty string if the code is unknown or has expired."""
         expires_s, tokens = self._pending.get(code, (0.0, None))
         return tokens.name if tokens is not None and time.monotonic() < expires_s else ""
 
-    def redeem(self, code: str) -> Tokens | None:
-        """Returns the token for this code, once."""
+    def redeem(self, code: str) -> UserTokens | None:
+        """Consumes a code and returns its tokens, or None if the code is unknown or has expired."""
         is_valid = bool(self.person(code))
         _, tokens = self._pending.pop(code, (0.0, None))
         return tokens if is_valid else None

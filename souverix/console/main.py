@@ -1,4 +1,4 @@
-"""The command `souverix-console`: a console for many people, who sign in."""
+"""The `souverix-console` command, which serves a shared, multi-user console."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from souverix.settings.options import option
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
 
-#: Exit code for wrong settings, as in `sysexits.h`.
+#: Exit code for an invalid configuration (EX_CONFIG in `sysexits.h`).
 EXIT_CONFIG = 78
 
-#: Exit code for a start that should be repeated later, as in `sysexits.h`.
+#: Exit code for a temporary startup failure (EX_TEMPFAIL in `sysexits.h`).
 EXIT_TEMPFAIL = 75
 
 _config_option = option(
     "--config FILE",
-    "TOML file with the settings.",
+    "Path to the TOML configuration file.",
     "path",
     type=click.Path(path_type=Path),
     required=True,
@@ -35,9 +35,9 @@ _config_option = option(
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="souverix-control-plane")
 def main() -> None:
-    """Show a fleet to many people in their browsers.
+    """Serve a shared web console for multiple users.
 
-    They sign in at your OpenID provider. Each sees and does what their own roles allow. For yourself alone, use
+    Users sign in through your OIDC provider, and their own RBAC roles apply. For a single-user console, use
     `souverixctl console`.
 
     \b
@@ -55,24 +55,24 @@ def run(path: Path) -> None:
 @main.command()
 @_config_option
 def check(path: Path) -> None:
-    """Load the settings and their files as a start would, and say what is wrong.
+    """Validate the configuration and the files that it references.
 
-    Run by root, it has the rights of the service's user.
+    When run as root, the check uses the permissions of the service user.
     """
 
-    def report(shared: Any) -> None:
-        listen, url = shared.settings.listen, shared.settings.public_url
+    def report(console: Any) -> None:
+        listen, url = console.settings.listen, console.settings.public_url
         if problem := why_not_here(listen):
-            click.echo(f"souverix-console: listen {listen} cannot be bound: {problem}", err=True)
+            click.echo(f"souverix-console: cannot listen on {listen}: {problem}", err=True)
             sys.exit(EXIT_CONFIG)
-        click.echo(f"{path}: {url}, loaded as user {user}")
+        click.echo(f"{path}: valid configuration for {url} (loaded as user {user})")
 
     with Service.find("souverix-console.service", path, None).as_user() as user:
         _with_console(path, report)
 
 
 def _with_console(
-    path: Path, use: Callable[[Any], None], transient_code: int = EXIT_CONFIG
+    path: Path, callback: Callable[[Any], None], transient_code: int = EXIT_CONFIG
 ) -> None:
     try:
         from souverix.console.serving import SharedConsole
@@ -81,11 +81,11 @@ def _with_console(
             f"{error}; reinstall from the clone with the console extra: pip install '.[console]'"
         ) from error
     try:
-        shared = SharedConsole(load_settings(path))
+        console = SharedConsole(load_settings(path))
     except (ValueError, OSError, BadInput, TrustError) as error:
         click.echo(f"souverix-console: {error}", err=True)
         sys.exit(transient_code if is_transient(error) else EXIT_CONFIG)
-    use(shared)
+    callback(console)
 
 
 if __name__ == "__main__":

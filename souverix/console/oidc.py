@@ -1,6 +1,6 @@
-"""Signs people in at an OpenID provider, by authorisation code with PKCE (RFC 7636).
+"""OpenID Connect (OIDC) sign-in, using the authorization code flow with PKCE (RFC 7636).
 
-It gets the person's ID token. The controllers check it as well, for themselves.
+The console obtains the user's ID token and sends it to the controller, which verifies it independently.
 """
 
 from __future__ import annotations
@@ -19,41 +19,41 @@ import jwt
 from souverix.trust.errors import TrustError
 from souverix.trust.tokens import parse_keys
 
-#: Largest accepted difference between the provider's clock and ours.
+#: Maximum tolerated clock skew between the provider and the console.
 CLOCK_SKEW_S = 60
 
 
 class SignInFailed(Exception):
-    """The provider refuses, does not answer, or sent something wrong."""
+    """The OIDC provider rejected the sign-in, was unreachable, or sent an invalid response."""
 
 
-class Attempt(NamedTuple):
-    """What the browser keeps while the person signs in."""
+class SignInAttempt(NamedTuple):
+    """The state of a sign-in in progress, stored in a browser cookie."""
 
-    #: Ties the provider's answer to this browser.
+    #: Binds the provider's response to this browser.
     state: str
-    #: Ties the token to this attempt.
+    #: Binds the ID token to this attempt.
     nonce: str
-    #: Ties the code to this attempt: only who knows it can redeem the code.
+    #: The PKCE code verifier, which is required to redeem the authorization code.
     verifier: str
-    #: Where the person wanted to go.
+    #: The URL to return to after sign-in.
     back: str
 
     @classmethod
-    def begin(cls, back: str) -> Attempt:
-        """Returns a new attempt."""
+    def begin(cls, back: str) -> SignInAttempt:
+        """Creates an attempt with a random state, nonce and verifier."""
         return cls(secrets.token_urlsafe(), secrets.token_urlsafe(), secrets.token_urlsafe(), back)
 
 
-class Tokens(NamedTuple):
-    """What proves to controllers who a person is."""
+class UserTokens(NamedTuple):
+    """A user's identity, and the tokens that prove it to controllers."""
 
     token: str
-    #: Gets a new token. Empty: there will be none.
+    #: Used to renew `token`. Empty if the token cannot be renewed.
     refresh_token: str
-    #: Different for different people, and always the same for one.
+    #: A stable, unique identifier for the user.
     person: str
-    #: What the person is called.
+    #: The user's display name.
     name: str
     expires_s: float
 
@@ -64,8 +64,8 @@ class _Endpoints(NamedTuple):
     keys: str
 
 
-class Provider:
-    """An OpenID provider. `secret` is empty if it issued none for this client."""
+class OidcClient:
+    """A client for an OIDC provider. `secret` is the client secret, or empty for a public client."""
 
     def __init__(
         self,
@@ -84,9 +84,9 @@ class Provider:
         self._scopes = " ".join(("openid", *scopes))
         self._endpoints: _Endpoints | None = None
 
-    async def sign_in_url(self, attempt: Attempt) -> str:
-        """Returns the provider's page where the person signs in. Raises SignInFailed."""
-        page = (await self._discover()).authorization
+    async def sign_in_url(self, attempt: SignInAttempt) -> str:
+        """Returns the provider's authorization URL for an attempt. Raises `SignInFailed` if discovery fails."""
+        endpoint = (await self._discover()).authorization
         challenge = urlsafe_b64encode(hashlib.sha256(attempt.verifier.encode()).digest())
         query = {
             "response_type": "code",
@@ -100,12 +100,13 @@ class Provider:
         }
         if "offline_access" in self._scopes.split():
             query["prompt"] = (
-                "consent"  # Without it, providers ignore that scope: OpenID Connect Core 1.0, 11.
+                # Otherwise, providers ignore offline_access (OpenID Connect Core 1.0, section 11).
+                "consent"
             )
-        return f"{page}{'&' if '?' in page else '?'}{urlencode(query)}"
+        return f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(query)}"
 
-    async def redeem(self, code: str, attempt: Attempt) -> Tokens:
-        """Returns the tokens for the code that the browser brought. Raises SignInFailed."""
+    async def redeem(self, code: str, attempt: SignInAttempt) -> UserTokens:
+        """Exchanges an authorization code for tokens. Raises `SignInFailed` on failure."""
         return await self._issue(
             attempt.nonce,
             grant_type="authorization_code",
@@ -114,21 +115,21 @@ class Provider:
             code_verifier=attempt.verifier,
         )
 
-    async def renew(self, tokens: Tokens) -> Tokens:
-        """Returns new tokens of the same person. Raises SignInFailed."""
-        renewed = await self._issue(
+    async def renew(self, tokens: UserTokens) -> UserTokens:
+        """Exchanges the refresh token for new tokens. Raises `SignInFailed` on failure."""
+        new_tokens = await self._issue(
             "", grant_type="refresh_token", refresh_token=tokens.refresh_token
         )
-        if renewed.person != tokens.person:
-            raise SignInFailed("the provider's new token is that of another person")
-        return renewed._replace(refresh_token=renewed.refresh_token or tokens.refresh_token)
+        if new_tokens.person != tokens.person:
+            raise SignInFailed("the renewed ID token belongs to a different user")
+        return new_tokens._replace(refresh_token=new_tokens.refresh_token or tokens.refresh_token)
 
-    async def _issue(self, nonce: str, **form: str) -> Tokens:
+    async def _issue(self, nonce: str, **form: str) -> UserTokens:
         endpoints = await self._discover()
-        # Asked for each time, because providers replace their keys. And first, because a code or a refresh token is
-        # accepted once: the answer must not be lost.
+        # Fetch the keys every time, because providers rotate them. Do so before the token request, so that a failure
+        # does not waste a single-use code or refresh token.
         jwks = await self._request("GET", endpoints.keys)
-        # Both are encoded before they are joined: RFC 6749, 2.3.1.
+        # The client ID and secret must be URL-encoded for basic authentication (RFC 6749, section 2.3.1).
         auth = (quote(self._client_id, ""), quote(self._secret, "")) if self._secret else None
         response = _read_json(
             await self._request(
@@ -148,25 +149,30 @@ class Provider:
                 options={"require": ["exp", "iat", "sub"]},
             )
         except (jwt.PyJWTError, TrustError) as error:
-            raise SignInFailed(f"the provider's token is not valid: {error}") from error
+            raise SignInFailed(
+                f"the OIDC provider returned an invalid ID token: {error}"
+            ) from error
         if nonce and claims.get("nonce") != nonce:
-            raise SignInFailed("the provider's token is that of another sign-in")
-        names = (claims.get(each) for each in ("preferred_username", "email", "name", "sub"))
-        return Tokens(
+            raise SignInFailed("the ID token's nonce does not match this sign-in attempt")
+        names = (claims.get(claim) for claim in ("preferred_username", "email", "name", "sub"))
+        return UserTokens(
             id_token,
             str(response.get("refresh_token", "")),
-            f"at the provider: {claims['sub']}",
+            f"OIDC subject {claims['sub']}",
             str(next(filter(None, names))),
             float(claims["exp"]),
         )
 
     async def _discover(self) -> _Endpoints:
-        """Returns the provider's addresses. They are asked for once."""
+        """Returns the provider's endpoints, fetching its discovery document on first use."""
         if self._endpoints is None:
             url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
             document = _read_json(await self._request("GET", url))
             if document.get("issuer") != self._issuer:
-                raise SignInFailed(f"the provider calls itself {document.get('issuer')!r:.200}")
+                raise SignInFailed(
+                    f"the OIDC provider reports issuer {document.get('issuer')!r:.200}, which does not "
+                    "match sign_in.issuer"
+                )
             names = ("authorization_endpoint", "token_endpoint", "jwks_uri")
             self._endpoints = _Endpoints(*(str(document.get(name, "")) for name in names))
         return self._endpoints
@@ -176,17 +182,19 @@ class Provider:
             response = await self._http.request(method, url, **request)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             reason = str(error) or type(error).__name__
-            raise SignInFailed(f"the provider does not answer: {reason}") from error
+            raise SignInFailed(f"failed to reach the OIDC provider: {reason}") from error
         if not response.is_success:
-            raise SignInFailed(f"the provider answers {response.status_code}: {response.text:.200}")
+            raise SignInFailed(
+                f"the OIDC provider returned HTTP {response.status_code}: {response.text:.200}"
+            )
         return response.content
 
 
 def _read_json(text: bytes) -> dict[str, Any]:
     try:
-        found = json.loads(text)
+        document = json.loads(text)
     except ValueError as error:
-        raise SignInFailed(f"the provider's answer is not JSON: {error}") from error
-    if not isinstance(found, dict):
-        raise SignInFailed("the provider's answer is not a JSON object")
-    return found
+        raise SignInFailed(f"the OIDC provider's response is not valid JSON: {error}") from error
+    if not isinstance(document, dict):
+        raise SignInFailed("the OIDC provider's response is not a JSON object")
+    return document

@@ -1,4 +1,4 @@
-"""The web application: its routes, behind an `Authenticator`, and its security headers."""
+"""The ASGI application: routes, authentication and security headers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from souverix.client import audit_reason
-from souverix.console.app import PAGES, Console, local_address
+from souverix.console.app import PAGES, Console, sanitize_local_url
 from souverix.console.authentication import Authenticator
 from souverix.console.frame import STATIC, STYLES
 
@@ -27,7 +27,7 @@ _STYLE_SOURCES = " ".join(
     for style in STYLES.values()
 )
 
-#: Without scripts, fonts or pictures of others, and without inline code. The styles are exactly those of `STYLES`.
+#: Blocks third-party scripts, fonts and images, and inline scripts. Only the style sheets in `STYLES` are allowed.
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; form-action 'self'; "
     f"style-src {_STYLE_SOURCES}; "
@@ -35,7 +35,7 @@ CONTENT_SECURITY_POLICY = (
 )
 
 HEADERS = {
-    # A page shows what one person may see, so nobody keeps a copy.
+    # Pages depend on the user's permissions, so they must not be cached.
     "Cache-Control": "no-store",
     "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "Referrer-Policy": "no-referrer",
@@ -43,31 +43,32 @@ HEADERS = {
 }
 
 
-def application(authenticator: Authenticator) -> Starlette:
-    """Returns the web application for an ASGI server."""
+def create_app(authenticator: Authenticator) -> Starlette:
+    """Creates the ASGI application."""
 
-    def authenticated(
+    def require_auth(
         handle: Callable[[Console, Request], Awaitable[Response]],
     ) -> Callable[[Request], Awaitable[Response]]:
         async def respond(request: Request) -> Response:
-            found = await authenticator.authenticate(request)
-            return await handle(found, request) if isinstance(found, Console) else found
+            result = await authenticator.authenticate(request)
+            return await handle(result, request) if isinstance(result, Console) else result
 
         return respond
 
     routes = [
-        Route("/live", authenticated(Console.update)),
-        Route("/theme", _choose_theme),
-        Route("/do/{action}", authenticated(Console.act), methods=["GET", "POST"]),
+        Route("/live", require_auth(Console.update)),
+        Route("/theme", _set_theme),
+        Route("/do/{action}", require_auth(Console.act), methods=["GET", "POST"]),
         *authenticator.routes,
-        *(Route(path, authenticated(Console.show)) for path in PAGES),
+        *(Route(path, require_auth(Console.show)) for path in PAGES),
     ]
     files = StaticFiles(directory=STATIC)
     return Starlette(
         routes=[
-            # Pages are not compressed: their size could tell somebody in between what they contain.
+            # Compress only static files. The compressed size of a page could leak its secrets to an eavesdropper
+            # (BREACH).
             Mount("/static", files, middleware=[Middleware(GZipMiddleware)]),
-            Mount("", routes=routes, middleware=[Middleware(_WithHeaders)]),
+            Mount("", routes=routes, middleware=[Middleware(_HeadersMiddleware)]),
         ],
         middleware=[
             Middleware(TrustedHostMiddleware, allowed_hosts=authenticator.hosts, www_redirect=False)
@@ -75,7 +76,7 @@ def application(authenticator: Authenticator) -> Starlette:
     )
 
 
-class _WithHeaders:
+class _HeadersMiddleware:
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
@@ -89,8 +90,8 @@ class _WithHeaders:
             await self._app(scope, receive, send_with_headers)
 
 
-async def _choose_theme(request: Request) -> Response:
-    response = RedirectResponse(local_address(request.query_params.get("back", "")), 303)
+async def _set_theme(request: Request) -> Response:
+    response = RedirectResponse(sanitize_local_url(request.query_params.get("back", "")), 303)
     theme = "dark" if request.query_params.get("to") == "dark" else "light"
     response.set_cookie("theme", theme, samesite="strict")
     return response

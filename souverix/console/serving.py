@@ -14,48 +14,48 @@ import uvicorn
 from souverix.client import Context
 from souverix.console.app import Renderer
 from souverix.console.login_codes import LoginCodes
-from souverix.console.oidc import Provider
-from souverix.console.routes import application
-from souverix.console.sessions import Sessions
+from souverix.console.oidc import OidcClient
+from souverix.console.routes import create_app
+from souverix.console.sessions import SessionStore
 from souverix.console.settings import ConsoleSettings, TlsSection
 from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
 from souverix.dial.proxies import httpx_options
 from souverix.tasks import restart_on_failure, spawn
 
-#: Requests that still run are cut after this time when the program ends.
+#: The shutdown grace period for in-flight requests.
 GRACE_S = 1
 
-#: Longest wait for an answer of the provider.
+#: The timeout for requests to the OIDC provider.
 PROVIDER_TIMEOUT_S = 5
 
-#: For how long a page waits for a controller. Then it says so, and asks again each second.
+#: How long a page load retries an unreachable controller before it shows an error.
 RETRY_FOR_S = 5
 
-#: Time between two reads of the certificate's files.
+#: How often the TLS certificate is reloaded from disk.
 CERTIFICATE_RELOAD_INTERVAL_S = 60
 
 _log = logging.getLogger(__name__)
 
 
 class SharedConsole:
-    """A shared console with these settings. Raises `OSError`, `BadInput` if a file cannot be used."""
+    """The server for a shared console. Raises `OSError` or `BadInput` if a configured file is unreadable or invalid."""
 
     def __init__(self, settings: ConsoleSettings) -> None:
         self.settings = settings
         controller, sign_in = settings.controller, settings.sign_in
         file = sign_in.client_secret_file if sign_in is not None else ""
         self._secret = Path(file).read_text("utf-8").strip() if file else ""
-        self._provider_tls = _read_roots(sign_in.ca if sign_in is not None else "")
+        self._provider_tls = _load_provider_tls(sign_in.ca if sign_in is not None else "")
         self._context = Context(
             server=",".join(controller.addresses),
             ca=str(controller.ca),
             server_name=controller.server_name,
-            # Controllers take the person's name from the token.
+            # A placeholder: controllers identify the user by the token.
             principal="user:console",
             retry_for_s=RETRY_FOR_S,
         )
         self._context.credentials()
-        self._tls = _read_certificate(settings.tls) if settings.tls is not None else None
+        self._tls = _load_server_tls(settings.tls) if settings.tls is not None else None
 
     async def serve(self) -> None:
         """Serves until SIGTERM or SIGINT."""
@@ -67,62 +67,69 @@ class SharedConsole:
             verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S, **proxy
         ) as http:
             provider = self._provider(http)
-            sessions = Sessions(provider, self._context, renderer, session_s)
+            sessions = SessionStore(provider, self._context, renderer, session_s)
             authenticator = SignInAuthenticator(
                 url, provider, LoginCodes(self._context), sessions, renderer
             )
             host, _, port = self.settings.listen.rpartition(":")
             tls = self._tls
             config = uvicorn.Config(
-                application(authenticator),
+                create_app(authenticator),
                 host.strip("[]"),
                 int(port),
-                # Addresses of requests are not logged: one of them has the provider's code.
+                # Suppress the access log, because the OIDC callback URL contains the authorization code.
                 log_level="warning",
                 timeout_graceful_shutdown=GRACE_S,
                 ssl_context_factory=None if tls is None else lambda *_: tls,
             )
-            renewal = spawn(restart_on_failure(self._reload_certificate), on_failure=None)
+            reload_task = spawn(restart_on_failure(self._reload_certificate), on_failure=None)
             try:
                 await uvicorn.Server(config).serve()
             finally:
-                renewal.cancel()
+                reload_task.cancel()
                 await sessions.close()
 
-    def _provider(self, http: httpx.AsyncClient) -> Provider | None:
+    def _provider(self, http: httpx.AsyncClient) -> OidcClient | None:
         sign_in = self.settings.sign_in
         if sign_in is None:
             return None
         redirect_url = self.settings.public_url + RETURN_PATH
-        return Provider(
+        return OidcClient(
             http, sign_in.issuer, sign_in.client_id, self._secret, redirect_url, sign_in.scopes
         )
 
     async def _reload_certificate(self) -> None:
-        """Uses a new certificate for new connections, without a restart."""
+        """Periodically reloads the TLS certificate, so that a renewal takes effect without a restart."""
         while self._tls is not None and self.settings.tls is not None:
             await asyncio.sleep(CERTIFICATE_RELOAD_INTERVAL_S)
             try:
-                # Tried first: files that do not match would also spoil the certificate in use.
-                _read_certificate(self.settings.tls)
+                # Validate the files first, because loading a mismatched certificate and key would break the live
+                # context.
+                _load_server_tls(self.settings.tls)
                 self._tls.load_cert_chain(self.settings.tls.certificate, self.settings.tls.key)
             except OSError as error:
                 _log.error("failed to reload the TLS certificate: %s", error)
 
 
-def _read_roots(file: str) -> ssl.SSLContext:
-    """Returns the TLS settings for the provider. Without a file, they trust this host's roots. Raises `OSError`."""
+def _load_provider_tls(file: str) -> ssl.SSLContext:
+    """Returns a TLS client context that trusts the CAs in `file`, or the system CAs if `file` is empty.
+
+    Raises:
+        OSError: If the file cannot be loaded.
+    """
     try:
         return ssl.create_default_context(cafile=file or None)
-    except OSError as error:  # It does not name the file.
-        raise OSError(f"sign_in.ca {file}: {error}") from error
+    except OSError as error:  # The original error does not include the path.
+        raise OSError(f"failed to load sign_in.ca file {file}: {error}") from error
 
 
-def _read_certificate(files: TlsSection) -> ssl.SSLContext:
-    """Returns the TLS settings for browsers. Raises `OSError`."""
+def _load_server_tls(files: TlsSection) -> ssl.SSLContext:
+    """Returns the TLS server context. Raises `OSError` if the certificate or key cannot be loaded."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         tls.load_cert_chain(files.certificate, files.key)
-    except OSError as error:  # It does not name the file.
-        raise OSError(f"{files.certificate} with {files.key}: {error}") from error
+    except OSError as error:  # The original error does not include the paths.
+        raise OSError(
+            f"failed to load TLS certificate {files.certificate} and key {files.key}: {error}"
+        ) from error
     return tls

@@ -1,4 +1,4 @@
-"""Who is signed in at a shared console. Everything is in memory, so a restart signs everybody out."""
+"""Sessions for a shared console. They are stored in memory, so a restart signs out all users."""
 
 from __future__ import annotations
 
@@ -10,43 +10,43 @@ from dataclasses import dataclass, replace
 
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
-from souverix.console.oidc import Provider, SignInFailed, Tokens
+from souverix.console.oidc import OidcClient, SignInFailed, UserTokens
 from souverix.tasks import spawn
 
-#: Sessions at once. Above it, the oldest one ends. 100 people need about 12 MiB.
+#: Maximum number of sessions. At the limit, the oldest session is evicted. 100 users need about 12 MiB.
 MAX_SESSIONS = 1000
 
-#: Sessions of one person at once, so that nobody can sign out all others.
+#: Limits sessions per user, so that one user cannot evict everyone else's sessions.
 MAX_SESSIONS_PER_USER = 20
 
-#: Time between two attempts to renew a token.
+#: The delay before retrying a failed token renewal.
 RENEW_RETRY_S = 30
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass
-class _Session:
-    """A browser in which a person has signed in."""
+class _BrowserSession:
+    """A signed-in browser."""
 
     console: Console
-    tokens: Tokens
+    tokens: UserTokens
     expires_s: float
     renew_s: float
-    #: The last renewal. There is one at a time: a provider may accept a refresh token only once.
+    #: The latest renewal task. Only one runs at a time, because refresh tokens may be single-use.
     renewal: asyncio.Task[None] | None = None
 
 
-class Sessions:
-    """Sessions by their secret keys.
+class SessionStore:
+    """Stores sessions by their secret keys.
 
-    The sessions of one person share a console, which uses the newest of this person's tokens. So pages are rendered
-    once for all browsers of a person, and never shared between people.
+    All of a user's sessions share one `Console`, which uses the token that expires last. Rendered pages are therefore
+    shared between a user's browsers, but never between users.
     """
 
     def __init__(
         self,
-        provider: Provider | None,
+        provider: OidcClient | None,
         context: Context,
         renderer: Renderer,
         session_s: float,
@@ -55,43 +55,51 @@ class Sessions:
         self._context = context
         self._renderer = renderer
         self._session_s = session_s
-        self._sessions: dict[str, _Session] = {}
+        self._sessions: dict[str, _BrowserSession] = {}
 
-    async def begin(self, tokens: Tokens) -> str:
-        """Begins a session, and returns its key."""
+    async def begin(self, tokens: UserTokens) -> str:
+        """Creates a session and returns its secret key."""
         now_s = time.time()
-        own = [key for key, each in self._sessions.items() if each.tokens.person == tokens.person]
-        if len(own) >= MAX_SESSIONS_PER_USER:
-            await self.end(own[0])
-        for key, each in list(self._sessions.items()):  # The oldest first.
-            if each.expires_s <= now_s or len(self._sessions) >= MAX_SESSIONS:
+        user_keys = [
+            key for key, session in self._sessions.items() if session.tokens.person == tokens.person
+        ]
+        if len(user_keys) >= MAX_SESSIONS_PER_USER:
+            await self.end(user_keys[0])
+        for key, session in list(self._sessions.items()):  # Oldest first.
+            if session.expires_s <= now_s or len(self._sessions) >= MAX_SESSIONS:
                 await self.end(key)
-        known = (
-            each.console for each in self._sessions.values() if each.tokens.person == tokens.person
+        existing_consoles = (
+            session.console
+            for session in self._sessions.values()
+            if session.tokens.person == tokens.person
         )
-        console = next(known, None) or Console(
+        console = next(existing_consoles, None) or Console(
             AsyncClient(self._context), self._renderer, tokens.name
         )
         key = secrets.token_urlsafe()
-        self._sessions[key] = _Session(console, tokens, now_s + self._session_s, _renewal_s(tokens))
+        self._sessions[key] = _BrowserSession(
+            console, tokens, now_s + self._session_s, _renewal_time_s(tokens)
+        )
         self._use_newest_token(console)
         return key
 
     async def console_of(self, key: str) -> Console | None:
-        """Returns the console of the person with this key, or None if nobody is signed in with it."""
+        """Returns the console for a session key, or None if the session is unknown or expired. Renews its token
+        if due.
+        """
         session = self._sessions.get(key)
         if session is None or session.expires_s <= time.time():
             return None
         is_due = session.tokens.refresh_token and session.renew_s <= time.time()
         if self._provider and is_due and (session.renewal is None or session.renewal.done()):
-            # A task of its own: the new token must not be lost if the browser leaves the page meanwhile.
+            # Renew in a separate task, so that the new token is not lost if the browser cancels the request.
             session.renewal = spawn(self._renew(self._provider, session), on_failure=None)
         if session.renewal is not None and session.tokens.expires_s <= time.time():
             await asyncio.shield(session.renewal)
         return session.console if session.tokens.expires_s > time.time() else None
 
     async def end(self, key: str) -> None:
-        """Ends a session, if there is one with this key."""
+        """Ends a session, if it exists."""
         session = self._sessions.pop(key, None)
         if session is not None and not self._use_newest_token(session.console):
             await session.console.client.close()
@@ -101,25 +109,27 @@ class Sessions:
         for key in list(self._sessions):
             await self.end(key)
 
-    async def _renew(self, provider: Provider, session: _Session) -> None:
+    async def _renew(self, provider: OidcClient, session: _BrowserSession) -> None:
         try:
             session.tokens = await provider.renew(session.tokens)
-            session.renew_s = _renewal_s(session.tokens)
+            session.renew_s = _renewal_time_s(session.tokens)
         except SignInFailed as error:
             _log.warning("failed to renew the token of %s: %s", session.console.person, error)
             session.renew_s = time.time() + RENEW_RETRY_S
         self._use_newest_token(session.console)
 
     def _use_newest_token(self, console: Console) -> bool:
-        """Returns False if the person has no session any more."""
-        held = [each.tokens for each in self._sessions.values() if each.console is console]
-        newest = max(held, key=lambda tokens: tokens.expires_s, default=None)
+        """Switches a console to its user's token that expires last. Returns False if the user has no sessions left."""
+        user_tokens = [
+            session.tokens for session in self._sessions.values() if session.console is console
+        ]
+        newest = max(user_tokens, key=lambda tokens: tokens.expires_s, default=None)
         token = newest.token if newest else ""
         console.client.context = replace(console.client.context, token=token)
-        return bool(held)
+        return bool(user_tokens)
 
 
-def _renewal_s(tokens: Tokens) -> float:
-    """Returns when to renew tokens: after two thirds of the time that is left."""
+def _renewal_time_s(tokens: UserTokens) -> float:
+    """Returns the Unix time at which to renew a token: after two thirds of its remaining lifetime."""
     now_s = time.time()
     return now_s + (tokens.expires_s - now_s) * 2 / 3

@@ -1,4 +1,4 @@
-"""The settings of a shared console: `souverix.settings.declaration` explains how they are declared."""
+"""The configuration schema for a shared console. See `souverix.settings.declaration` for the conventions."""
 
 from __future__ import annotations
 
@@ -15,43 +15,45 @@ def _is_origin(url: str) -> bool:
     return is_private_url(url) and url.count("/") == 2
 
 
-_Filled = Annotated[str, Rule("text that is not empty", bool)]
+_NonEmptyString = Annotated[str, Rule("a non-empty string", bool)]
 
 
 @dataclass(frozen=True, slots=True)
 class ControllerSection:
-    """The controller whose fleet is shown."""
+    """The controller that the console connects to."""
 
-    #: Its listeners for people with tokens (`listen.user_address`): one for each replica.
+    #: The address of each replica's listener for token-authenticated users (`listen.user_address`).
     addresses: Annotated[
         tuple[Address, ...], Rule("1 to 16 addresses", lambda given: 0 < len(given) <= 16)
     ]
-    #: PEM file with the trusted roots.
+    #: PEM file with the trusted root CA certificates.
     ca: Path
-    #: DNS name that the controller must prove. Empty: the host in its address.
+    #: The DNS name to verify in the controller's certificate. Defaults to the host in its address.
     server_name: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class SignInSection:
-    """The OpenID provider where people sign in."""
+    """The OpenID Connect (OIDC) provider that authenticates users."""
 
-    #: URL of the provider, as in the controllers' `access.oidc.issuer`.
-    issuer: Annotated[str, Rule("a URL https://…; on this host also http://…", is_private_url)]
-    #: Id under which the provider knows this console. The controllers' `access.oidc.audience` must be the same.
-    client_id: _Filled
-    #: File with the secret that the provider issued for this id. Empty: there is none.
+    #: The issuer URL. Must match the controllers' `access.oidc.issuer`.
+    issuer: Annotated[
+        str, Rule("an https:// URL, or an http:// URL on a loopback address", is_private_url)
+    ]
+    #: The console's OIDC client ID. Must match the controllers' `access.oidc.audience`.
+    client_id: _NonEmptyString
+    #: File that contains the OIDC client secret. Leave empty for a public client.
     client_secret_file: str = ""
-    #: PEM file with the trusted roots for the provider. Empty: those of this host.
+    #: PEM file with the CA certificates for verifying the provider. Defaults to the system trust store.
     ca: str = ""
-    #: What is asked for besides `openid`. Some providers let sessions last longer only with "offline_access";
-    #: with it, people are asked for their consent at each sign-in.
-    scopes: Annotated[tuple[_Filled, ...], max_entries(16)] = ("profile",)
+    #: Scopes to request in addition to `openid`. Some providers issue refresh tokens only with "offline_access", which
+    #: prompts users for consent at every sign-in.
+    scopes: Annotated[tuple[_NonEmptyString, ...], max_entries(16)] = ("profile",)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsSection:
-    """The certificate for browsers. It is read again when it was renewed."""
+    """The TLS certificate served to browsers. A renewed certificate is reloaded automatically."""
 
     #: PEM file with the certificate chain.
     certificate: Path
@@ -61,29 +63,31 @@ class TlsSection:
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSettings:
-    """The process `souverix-console`."""
+    """Configuration for `souverix-console`."""
 
-    #: Address of the console in browsers, without a path. The provider must allow PUBLIC_URL/signed-in.
+    #: The console's external URL, without a path. Register PUBLIC_URL/signed-in as a redirect URI with the OIDC
+    #: provider.
     public_url: Annotated[
         str, Rule("a URL such as https://console.example.net, without a path", _is_origin)
     ]
     controller: ControllerSection
-    #: Where it listens. Without `[tls]`, only on this host, for example behind a web server.
+    #: The listen address. Without `[tls]`, it must be a loopback address, for example behind a reverse proxy.
     listen: Address = "127.0.0.1:8443"
     tls: TlsSection | None = None
-    #: Without this section, only people with a certificate can sign in.
+    #: Without this section, users can sign in only with a certificate.
     sign_in: SignInSection | None = None
-    #: After this time, people sign in again.
+    #: The session lifetime, after which users must sign in again.
     session_s: Annotated[float, at_least(60, 7 * 86_400)] = 43_200.0
 
 
 def load_settings(file: Path) -> ConsoleSettings:
-    """Reads the settings. Raises `ValueError`, which names the file and the setting."""
+    """Loads and validates a configuration file. Raises `ValueError` with the file name and the invalid setting."""
     try:
         settings = from_table(ConsoleSettings, read_toml(file))
         if settings.tls is None and not is_loopback(host_of(settings.listen)):
             raise ValueError(
-                f"listen is {settings.listen}, which other hosts can reach: add [tls], or listen on 127.0.0.1"
+                f"listening on the non-loopback address {settings.listen} requires TLS; add [tls], or "
+                "set listen to 127.0.0.1"
             )
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from error

@@ -1,4 +1,4 @@
-"""Authentication of a shared console: users sign in at an OpenID provider, or with their certificate."""
+"""Authentication for a shared console, through an OIDC provider or with a user certificate."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from souverix.client import ClientError
-from souverix.console.app import Console, Renderer, address_of, local_address, read_form
+from souverix.console.app import Console, Renderer, read_form, relative_url, sanitize_local_url
 from souverix.console.login_codes import LoginCodes
-from souverix.console.oidc import Attempt, Provider, SignInFailed, Tokens
-from souverix.console.sessions import Sessions
-from souverix.console.view import View
+from souverix.console.oidc import OidcClient, SignInAttempt, SignInFailed, UserTokens
+from souverix.console.sessions import SessionStore
+from souverix.console.view import PageView
 
-#: Where the provider sends the browser after the sign-in.
+#: The path of the OIDC redirect URI.
 RETURN_PATH = "/signed-in"
 
-#: Longest time for signing in at the provider.
+#: How long a user has to complete the sign-in.
 ATTEMPT_TTL_S = 600
 
 
 class SignInAuthenticator:
-    """Leads everybody to a console of their own, after they have signed in. `provider` is None if there is none.
+    """Signs users in and maps each session to its user's console. `provider` is None if OIDC is not configured.
 
-    Cookies are `lax`: with `strict`, browsers would not send them after the provider's page, or from a link in a mail.
+    Cookies use SameSite=Lax. With Strict, browsers would omit them after the provider's redirect or a link in an email.
     """
 
     def __init__(
         self,
         public_url: str,
-        provider: Provider | None,
+        provider: OidcClient | None,
         login_codes: LoginCodes,
-        sessions: Sessions,
+        sessions: SessionStore,
         renderer: Renderer,
     ) -> None:
         self._url = public_url
@@ -43,7 +43,7 @@ class SignInAuthenticator:
         self._sessions = sessions
         self._renderer = renderer
         self._is_https = public_url.startswith("https:")
-        # With this prefix, no other host of the same domain can set the cookie.
+        # This prefix prevents other hosts in the same DNS domain from setting the cookie.
         prefix = "__Host-" if self._is_https else ""
         self._session_cookie, self._attempt_cookie = f"{prefix}session", f"{prefix}sign-in"
         host = urlsplit(public_url).hostname or ""
@@ -59,15 +59,15 @@ class SignInAuthenticator:
     async def authenticate(self, request: Request) -> Console | Response:
         """See `Authenticator`."""
         console = await self._sessions.console_of(self._session_key(request))
-        return console or self._sign_in_page(request, address_of(request))
+        return console or self._sign_in_page(request, relative_url(request))
 
-    # At the provider.
+    # OIDC sign-in.
 
     async def _begin(self, request: Request) -> Response:
-        attempt = Attempt.begin(local_address(request.query_params.get("back", "")))
+        attempt = SignInAttempt.begin(sanitize_local_url(request.query_params.get("back", "")))
         try:
             if self._provider is None:
-                raise SignInFailed("this console has no provider")
+                raise SignInFailed("no OIDC provider is configured for this console")
             url = await self._provider.sign_in_url(attempt)
         except SignInFailed as error:
             return self._sign_in_page(request, attempt.back, str(error))
@@ -78,21 +78,21 @@ class SignInAuthenticator:
         return response
 
     async def _finish(self, request: Request) -> Response:
-        stored = dict(parse_qsl(request.cookies.get(self._attempt_cookie, "")))
-        attempt = Attempt(*(stored.get(name, "") for name in Attempt._fields))
+        cookie_fields = dict(parse_qsl(request.cookies.get(self._attempt_cookie, "")))
+        attempt = SignInAttempt(*(cookie_fields.get(name, "") for name in SignInAttempt._fields))
         query = request.query_params
         try:
             if self._provider is None or not attempt.state or query.get("state") != attempt.state:
-                raise SignInFailed("it was not begun in this browser, or took too long")
+                raise SignInFailed("the attempt has expired or was started in another browser")
             if "code" not in query:
-                refusal = query.get("error_description") or query.get("error")
-                raise SignInFailed(f"the provider refuses: {refusal}")
+                reason = query.get("error_description") or query.get("error")
+                raise SignInFailed(f"the OIDC provider rejected the request: {reason}")
             tokens = await self._provider.redeem(query["code"], attempt)
         except SignInFailed as error:
-            return self._sign_in_page(request, local_address(attempt.back), str(error))
-        return await self._signed_in(request, tokens, local_address(attempt.back))
+            return self._sign_in_page(request, sanitize_local_url(attempt.back), str(error))
+        return await self._signed_in(request, tokens, sanitize_local_url(attempt.back))
 
-    # With a certificate.
+    # Certificate sign-in.
 
     async def _issue_code(self, request: Request) -> Response:
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
@@ -102,24 +102,26 @@ class SignInAuthenticator:
             return PlainTextResponse(str(error), 403)
 
     async def _redeem_code(self, request: Request) -> Response:
-        """Asks before it signs somebody in: another site could have sent the browser here, with a code of its own."""
+        """Redeems a login code after the user confirms, so that another site cannot sign the user in to its own
+        account.
+        """
         if request.method == "POST":
             tokens = self._login_codes.redeem(request.cookies.get(self._attempt_cookie, ""))
             if tokens is not None:
                 return await self._signed_in(request, tokens, "/")
         code = request.query_params.get("code", "")
-        person = self._login_codes.person(code)
-        if not person:
-            return self._sign_in_page(request, "/", "the address was used already, or is too old")
+        user_name = self._login_codes.person(code)
+        if not user_name:
+            return self._sign_in_page(request, "/", "the link has expired or was already used")
         response = self._renderer.page(
-            request, View("confirm-sign-in", "Sign in", {"person": person})
+            request, PageView("confirm-sign-in", "Sign in", {"person": user_name})
         )
         self._set_cookie(response, self._attempt_cookie, code, ATTEMPT_TTL_S)
         return response
 
     # Sessions.
 
-    async def _signed_in(self, request: Request, tokens: Tokens, back: str) -> Response:
+    async def _signed_in(self, request: Request, tokens: UserTokens, back: str) -> Response:
         await self._sessions.end(self._session_key(request))
         response = RedirectResponse(back, 303)
         self._set_cookie(response, self._session_cookie, await self._sessions.begin(tokens))
@@ -150,4 +152,4 @@ class SignInAuthenticator:
             "has_provider": self._provider is not None,
             "url": self._url,
         }
-        return self._renderer.page(request, View("sign-in", "Sign in", values), 403)
+        return self._renderer.page(request, PageView("sign-in", "Sign in", values), 403)

@@ -1,4 +1,4 @@
-"""Starts the console, which shows the fleet in a browser, or signs in at a shared one."""
+"""The souverixctl commands that start a single-user console or sign in to a shared console."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from souverix.trust.certificate_tokens import sign_token
 from souverix.trust.files import TrustFiles
 from souverix.v1 import controller_pb2
 
-#: Open pages keep a connection. It is cut after this time when the console ends.
+#: The shutdown grace period for open browser connections.
 GRACE_S = 1
 
-_NO_ANSWER = "check the address; if its certificate is of your own authority, name the file of roots in SSL_CERT_FILE"
+_CONNECTION_HINT = "check the URL; if the console's certificate is from a private CA, set SSL_CERT_FILE to that CA's certificate"
 
 
 @click.command("console", cls=Verb)
 @option(
     "--port N",
-    "Port on this host, to which only this host can connect. Default: a free one.",
+    "Port to listen on at 127.0.0.1. Defaults to a random free port.",
     type=click.IntRange(0, 65535),
     default=0,
 )
 def console(session: Session, port: int) -> None:
-    """Show the fleet in a browser. The console runs until interrupted; open the address that is printed.
+    """Start a local web console. Open the printed URL in a browser, and press Ctrl-C to stop.
 
-    It has your rights, and does everything in your name. Its address contains a key: do not pass it on.
+    The console uses your credentials and permissions. Its URL contains an access key, so do not share it.
 
     \b
     souverixctl console
@@ -50,9 +50,9 @@ def console(session: Session, port: int) -> None:
         listener = socket.create_server(("127.0.0.1", port))
     except OSError as error:
         raise BadInput(
-            f"port {port} cannot be used: {error.strerror}", "give another --port"
+            f"cannot listen on port {port}: {error.strerror}", "choose another port with --port"
         ) from error
-    # Accepted connections inherit this. Otherwise, a browser waits 40 ms for the end of each file.
+    # Accepted connections inherit TCP_NODELAY. Without it, the end of each response is delayed by 40 ms.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with listener:
         asyncio.run(_serve(context, listener, session.output.line))
@@ -61,19 +61,19 @@ def console(session: Session, port: int) -> None:
 async def _serve(
     context: Context, listener: socket.socket, show_url: Callable[[str], None]
 ) -> None:
-    with _console_installed():
+    with _require_console_extra():
         import uvicorn
 
         from souverix.console.app import Console, Renderer
         from souverix.console.authentication import KeyAuthenticator
-        from souverix.console.routes import application
+        from souverix.console.routes import create_app
     key = secrets.token_urlsafe(24)
     show_url(f"http://127.0.0.1:{listener.getsockname()[1]}/?key={key}")
     async with AsyncClient(context) as client:
         renderer = Renderer()
         authenticator = KeyAuthenticator(Console(client, renderer), renderer, key)
         config = uvicorn.Config(
-            application(authenticator), log_level="warning", timeout_graceful_shutdown=GRACE_S
+            create_app(authenticator), log_level="warning", timeout_graceful_shutdown=GRACE_S
         )
         await uvicorn.Server(config).serve(sockets=[listener])
 
@@ -81,10 +81,10 @@ async def _serve(
 @click.command("login", cls=Verb)
 @click.argument("url")
 def login(session: Session, url: str) -> None:
-    """Sign in at a shared console with your certificate. Open the address that is printed, within a minute.
+    """Sign in to a shared console with your certificate. Open the printed URL within one minute.
 
-    The console gets a token with your rights for an hour, and not your key. --server must name a controller of the
-    domain that the console shows.
+    The console receives a token that carries your permissions for one hour. Your private key is not sent. --server must
+    point to a controller in the console's domain.
 
     \b
     souverixctl auth login https://console.example.net
@@ -95,9 +95,12 @@ def login(session: Session, url: str) -> None:
     elif context.cert:
         files = TrustFiles(Path(context.cert), Path(context.key), Path(context.ca))
     else:
-        raise BadInput("this needs your certificate", "give it with --tls")
+        raise BadInput(
+            "signing in requires a client certificate",
+            "specify your certificate directory with --tls",
+        )
     if not is_private_url(url):
-        raise BadInput(f"{url} is not an address https://…", "give the address of the console")
+        raise BadInput(f"{url} is not an HTTPS URL", "specify the console's public URL")
     status = session.connection.call(controller_pb2.GetStatusRequest())
     token = sign_token(files.read(), status.domain, datetime.now(UTC))
     url = url.rstrip("/")
@@ -105,8 +108,8 @@ def login(session: Session, url: str) -> None:
 
 
 def _request_login_code(url: str, token: str) -> str:
-    """Gives a token to a shared console, and returns the code for the browser. Raises BadInput."""
-    with _console_installed():
+    """Exchanges a token for a one-time login code at a shared console. Raises `BadInput` on failure."""
+    with _require_console_extra():
         import httpx
     ssl_context = ssl.create_default_context()
     headers = {"Authorization": f"Bearer {token}"}
@@ -114,18 +117,19 @@ def _request_login_code(url: str, token: str) -> str:
         proxy = httpx_options(url, os.environ)
         response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy)
     except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
-        raise BadInput(f"{url} does not answer: {error}", _NO_ANSWER) from error
+        raise BadInput(f"failed to connect to {url}: {error}", _CONNECTION_HINT) from error
     if not response.is_success:
         raise BadInput(
-            f"{url} refuses: {response.text:.500}",
-            "--server must name a controller of the domain that the console shows, and the console must reach it",
+            f"{url} rejected the sign-in: {response.text:.500}",
+            "check that --server points to a controller in the console's domain, and that the "
+            "console can reach its controller",
         )
     return response.text
 
 
 @contextmanager
-def _console_installed() -> Iterator[None]:
-    """Explains imports that fail. Raises BadInput."""
+def _require_console_extra() -> Iterator[None]:
+    """Converts an `ImportError` into a `BadInput` that explains how to install the console's dependencies."""
     try:
         yield
     except ImportError as error:

@@ -1,4 +1,4 @@
-"""What a page consists of, and what its function gets."""
+"""The interface between page loaders and the renderer."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from souverix.client import AsyncClient, Refused, StatusCode
 
 T = TypeVar("T")
 
-#: Gathers what a page shows: the client, the parts of the path, and the query. Raises `ClientError`.
+#: Loads a page's data, given the API client, the path parameters and the query parameters. May raise `ClientError`.
 PageLoader = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["View"]]
 
 
-class View(NamedTuple):
-    """A page before it is rendered."""
+class PageView(NamedTuple):
+    """The template and data for a page."""
 
-    #: Name of the template, without its ending.
+    #: The template name, without the file extension.
     template: str
     title: str
     values: Mapping[str, Any]
-    #: The domains above, from the root down, for the way back.
+    #: The domain IDs for the breadcrumb, starting at the root.
     path: tuple[str, ...] = ()
-    #: Whether an open page updates itself.
+    #: Whether the page polls for updates while it is open.
     is_live: bool = True
 
 
-async def if_understood(answer: Awaitable[T]) -> T | None:
-    """Returns an answer, or None if the controller finds the request invalid."""
+async def ignore_invalid_argument(rpc: Awaitable[T]) -> T | None:
+    """Awaits an RPC and returns its response, or None if it fails with INVALID_ARGUMENT."""
     try:
-        return await answer
-    except Refused as refused:
-        if refused.code is not StatusCode.INVALID_ARGUMENT:
+        return await rpc
+    except Refused as error:
+        if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
     return None

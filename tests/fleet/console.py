@@ -10,7 +10,7 @@ import httpx
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
-from souverix.console.routes import application
+from souverix.console.routes import create_app
 from tests.fleet.fleet import ADMIN, Fleet
 
 #: Shared, so that each template is compiled only once.
@@ -29,7 +29,7 @@ def console_page(fleet: Fleet, path: str, *submissions: dict[str, str]) -> httpx
     async def get() -> httpx.Response:
         context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(ADMIN)))
         async with AsyncClient(context) as client:
-            app = application(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
+            app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
             async with httpx.AsyncClient(
                 transport=httpx.ASGITransport(app), base_url="http://127.0.0.1"
             ) as browser:

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from souverix.console.pages.attention import step_of
+from souverix.console.pages.attention import next_step_link
 from souverix.v1 import attention_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
@@ -29,7 +29,7 @@ def fix_button(domain: str, command: str) -> str:
         domain=domain,
         next_step=f"souverixctl {command}",
     )
-    return step_of(item, "/").address
+    return next_step_link(item, "/").address
 
 
 @pytest.mark.parametrize(("action", "is_degraded"), [("abort", True), ("undo", False)])

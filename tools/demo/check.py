@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import httpx
 
-from souverix.console.pages.heat_map import drifting
+from souverix.console.pages.heat_map import count_drifting
 from souverix.v1 import domain_pb2
 from tools.demo.federation import HOST_NODE, ISLAND, ROOT, TREE, ZONE, Demo
 from tools.demo.sample_data import ADVISORY, ROLLOUT, VIEWER, ctl
@@ -72,7 +72,7 @@ def _check_sample_data(demo: Demo) -> None:
     )
     with demo.federation.client(ROOT, VIEWER) as client:
         domains = client.fetch_all(summaries).domains
-    heat_map = {domain.id: drifting(domain, "configuration") for domain in domains}
+    heat_map = {domain.id: count_drifting(domain, "configuration") for domain in domains}
     assert all(heat_map.get(plan.domain) for plan in TREE), f"the heat map has gaps: {heat_map}"
 
     for domain in (ROOT, ZONE, ISLAND):

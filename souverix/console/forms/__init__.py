@@ -1,1 +1,1 @@
-"""Forms. Each one is a command of souverixctl, which runs with the rights of the person who sends it."""
+"""Console forms. Every form runs a souverixctl command with the permissions of the user who submits it."""

@@ -1,4 +1,4 @@
-"""How pages declare what a person can do: a command of souverixctl, and the fields that fill it in."""
+"""Types for declaring actions. An action is a souverixctl command plus the form fields that supply its arguments."""
 
 from __future__ import annotations
 
@@ -9,37 +9,39 @@ from typing import Any, NamedTuple
 
 from souverix.cli.connection import conflict_notices
 from souverix.client import AsyncClient, BadInput, ClientError
-from souverix.console.display import sentence
-from souverix.console.view import View
+from souverix.console.display import humanize_message
+from souverix.console.view import PageView
 from souverix.v1 import access_pb2, job_pb2, policy_pb2
 
-#: The text of each field. Several values are on a line each.
+#: Raw form input by field name. Multiple values are separated by newlines.
 Form = Mapping[str, str]
 
-#: The values that are passed on to a command, by field.
-Values = Mapping[str, Sequence[str]]
+#: The values to pass to a command, by field name.
+FormValues = Mapping[str, Sequence[str]]
 
-#: Where the value of a field goes in the command of an action.
+#: Matches a `{field}` placeholder in an action's command.
 PLACEHOLDER = re.compile(r"\{([\w-]+)\}")
 
-#: Most resources that one form changes. They are changed while the browser waits.
+#: Maximum number of resources that one form can change. The changes are made while the browser waits.
 MAX_TARGETS = 1000
 
 
-def lines_of(text: str) -> list[str]:
-    """Returns the values in the text of a field."""
+def split_lines(text: str) -> list[str]:
+    """Splits a field's text into its non-empty lines, with surrounding whitespace removed."""
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
-def names_in(form: Form) -> list[str]:
-    """Returns the values of the field `name`. Raises `BadInput` for too many."""
-    names = lines_of(form.get("name", ""))
+def target_names(form: Form) -> list[str]:
+    """Returns the resource names in the form's `name` field. Raises `BadInput` if there are more than `MAX_TARGETS`."""
+    names = split_lines(form.get("name", ""))
     if len(names) > MAX_TARGETS:
-        raise BadInput(f"at most {MAX_TARGETS:,} can be changed at once", "choose fewer")
+        raise BadInput(
+            f"cannot change more than {MAX_TARGETS:,} resources at a time", "select fewer resources"
+        )
     return names
 
 
-class Write(NamedTuple):
+class AcceptedWrite(NamedTuple):
     """A write that the controller has accepted."""
 
     request: Any
@@ -47,16 +49,17 @@ class Write(NamedTuple):
 
 
 @dataclass
-class Outcome:
-    """What a command did, or would do."""
+class FormOutcome:
+    """The result of running a form's command, either as a dry run or for real."""
 
     form: Form
     is_done: bool
-    writes: list[Write] = field(default_factory=list)
-    #: Why it failed for some of several resources, by their names.
+    writes: list[AcceptedWrite] = field(default_factory=list)
+    #: Errors by resource name, if the command failed for some of its targets.
     failures: dict[str, ClientError] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
-    #: The most nodes that it changes, if the command counts them. None: unknown.
+    #: An upper bound on the number of changed nodes. It is 0 if the command does not count nodes, and None if the count
+    #: is unknown.
     node_count: int | None = 0
     #: The plan that the command fetched for a policy edit or a job, if any.
     plan: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse | None = None
@@ -65,9 +68,9 @@ class Outcome:
     def conflict_notices(self) -> list[str]:
         """A sentence for each open conflict that the writes close as a side effect."""
         return [
-            f"{sentence(each.capitalize())}."
+            f"{humanize_message(notice.capitalize())}."
             for write in self.writes
-            for each in conflict_notices(*write)
+            for notice in conflict_notices(*write)
         ]
 
     @property
@@ -82,125 +85,138 @@ class Outcome:
 
 
 class Field(NamedTuple):
-    """A field of a form."""
+    """The declaration of a form field."""
 
-    #: A placeholder of the command, or one of its options without the dashes.
+    #: The name of a command placeholder, or of an option without its leading dashes.
     name: str
-    #: Without a label, the field is hidden, and the address gives its value.
+    #: A field without a label is hidden, and gets its value from the URL.
     label: str = ""
-    #: Proposed value.
+    #: The default value.
     value: str = ""
     hint: str = ""
-    #: Labels by value, or what reads them. Default: the choices of the option.
+    #: Choice labels by value, or a function that loads them. Defaults to the option's choices.
     choices: (
         Mapping[str, str] | Callable[[AsyncClient, Form], Awaitable[Mapping[str, str]]] | None
     ) = None
     is_required: bool = False
-    #: Whether it is folded away while it is empty.
+    #: Whether the field is collapsed under "Advanced settings" while it has its default value.
     is_rare: bool = False
 
 
 class Panel(NamedTuple):
-    """A part of a form's page. Its template gets `outcome`, `form` and `back`, and what `load` returns."""
+    """A preview or result panel. Its template receives `outcome`, `form`, `back` and the values returned by `load`."""
 
     template: str
-    #: Raises `ClientError`. In a preview, this prevents the action.
-    load: Callable[[AsyncClient, Outcome], Awaitable[Mapping[str, Any]]] | None = None
+    #: Loads additional template values. Raising `ClientError` during a preview blocks the action.
+    load: Callable[[AsyncClient, FormOutcome], Awaitable[Mapping[str, Any]]] | None = None
 
 
-class Draft(NamedTuple):
-    """A form with what was read for it."""
+class FormDraft(NamedTuple):
+    """A prepared form, together with the values to pass to its command."""
 
     form: Form
-    #: None: there is nothing to write.
-    values: Values | None
-    #: The label, the present value and the new value of each field that is changed.
+    #: The command's values, or None if there is nothing to write.
+    values: FormValues | None
+    #: The label, current value and new value of each changed field.
     changes: Sequence[tuple[str, str, str]] = ()
     alert: str = ""
 
     @classmethod
-    def of(cls, form: Form) -> Draft:
-        """Returns the draft that passes on all fields as they are."""
-        return cls(form, {name: lines_of(text) for name, text in form.items()})
+    def of(cls, form: Form) -> FormDraft:
+        """Creates a draft that passes all form fields to the command unchanged."""
+        return cls(form, {name: split_lines(text) for name, text in form.items()})
 
 
-#: Completes a form before it is checked. Raises `ClientError`.
-Preparation = Callable[[AsyncClient, Form], Awaitable[Draft]]
+#: A hook that fills in a form before validation. It may raise `ClientError`.
+PrepareHook = Callable[[AsyncClient, Form], Awaitable[FormDraft]]
 
 
-def pinned(get_request: Callable[..., Any]) -> Preparation:
-    """Ties a form to the resources as they are when it is first shown. `get_request` takes a `name`."""
+def pin_etags(get_request: Callable[..., Any]) -> PrepareHook:
+    """Returns a hook that records the targets' etags when a form is first shown, to detect concurrent changes.
 
-    async def prepare(client: AsyncClient, form: Form) -> Draft:
+    `get_request` builds the Get request for a resource from a `name` keyword argument.
+    """
+
+    async def prepare(client: AsyncClient, form: Form) -> FormDraft:
         if form["etag"]:
-            return Draft.of(form)
-        replies = [await client.call(get_request(name=name)) for name in names_in(form)]
+            return FormDraft.of(form)
+        replies = [await client.call(get_request(name=name)) for name in target_names(form)]
         etags = (reply.ListFields()[0][1].etag for reply in replies)
-        return Draft.of({**form, "etag": "\n".join(etags)})
+        return FormDraft.of({**form, "etag": "\n".join(etags)})
 
     return prepare
 
 
-class Action(NamedTuple):
-    """What a button leads to."""
+class FormAction(NamedTuple):
+    """An operation that a user can preview and confirm in a form."""
 
     title: str
-    #: What it does, for people who see it for the first time.
+    #: A short explanation, displayed under the title.
     description: str
-    #: Such as "set attention {name} --state open". It runs once for each value of `name`.
+    #: The command template, such as "set attention {name} --state open". It runs once for each value of `name`.
     command: str
-    #: Those not listed cannot be given, except for placeholders, the reason and the etag.
+    #: The fields that the form accepts, in addition to the command's placeholders, `reason` and `etag`.
     fields: Sequence[Field] = ()
     needs_reason: bool = False
-    #: Shows the dry run.
+    #: The panel that displays the result of the dry run.
     preview: Panel | None = None
-    #: Shows the outcome once, in place of the next page: for a secret.
+    #: A panel that is displayed once after the write, instead of a redirect. Used for results that contain a secret.
     result: Panel | None = None
-    #: Returns the sentence that says what has happened.
-    notice: Callable[[AsyncClient, Outcome], Awaitable[str]] | None = None
-    prepare: Preparation | None = None
-    #: The text of the button that confirms, if it is not the title.
+    #: Builds the success message.
+    notice: Callable[[AsyncClient, FormOutcome], Awaitable[str]] | None = None
+    prepare: PrepareHook | None = None
+    #: The label of the confirmation button. Defaults to the title.
     button: str = ""
-    #: Whether `name` can have several values. Then the preview must show each of them.
+    #: Whether `name` can have multiple values. If so, the preview must list all of them.
     is_for_many: bool = False
 
 
-class Answer(NamedTuple):
-    """What follows a form: a page, or else the address to go to."""
+class FormResponse(NamedTuple):
+    """The response to a form: either a page to render or a URL to redirect to."""
 
-    view: View | None = None
+    view: PageView | None = None
     address: str = ""
-    #: What was written. Empty: nothing.
+    #: The success message, or empty if nothing was written.
     notice: str = ""
 
 
-class Offer(NamedTuple):
-    """An action on a page."""
+class ActionButton(NamedTuple):
+    """A button that opens an action's form."""
 
     action: str
-    #: Why it is not possible now. Empty: it is.
+    #: Why the action is currently unavailable, or empty if it is available.
     disabled_reason: str
 
 
-async def denial_reason(client: AsyncClient, method: str, domain: str) -> str:
-    """Returns why the person may not call a method in a domain, or an empty text.
+async def get_denial_reason(client: AsyncClient, method: str, domain: str) -> str:
+    """Returns why the user may not call `method` in `domain`, or an empty string if the call is allowed.
 
-    Unlike a dry run of the call, this leaves no refusal in the audit log, so that pages can ask again and again.
+    Unlike a dry run, this check does not record a denial in the audit log, so live pages can repeat it.
     """
     request = access_pb2.CheckAccessRequest(method=f"souverix.v1.{method}", domain=domain)
-    return plain_denial((await client.call(request)).reason)
+    return simplify_denial((await client.call(request)).reason)
 
 
-def plain_denial(text: str) -> str:
-    """Returns why a call is denied, without the name of its method and the command at the end."""
+def simplify_denial(text: str) -> str:
+    """Removes the RPC method name and the suggested CLI command from a permission error."""
     return re.sub(r"souverix\.v1\.\w+/\w+", "This", text).partition(": souverixctl ")[0]
 
 
-async def denial_reasons(
-    client: AsyncClient, method: str, top: str, domains: set[str]
+async def get_denial_reasons(
+    client: AsyncClient, method: str, root: str, domains: set[str]
 ) -> dict[str, str]:
-    """Returns the `denial_reason` of those `domains` that have one. All are within `top`, whose roles they inherit."""
-    if not domains or not await denial_reason(client, method, top):
+    """Checks a permission in several domains, and returns the denial reason for each domain that denies it.
+
+    Args:
+        client: The user's API client.
+        method: The RPC to check, such as "NodeService/TransitionNode".
+        root: The root of a subtree that contains all `domains`. Roles are inherited, so access there implies access to
+            all of them.
+        domains: The IDs of the domains to check.
+    """
+    if not domains or not await get_denial_reason(client, method, root):
         return {}
-    reasons = {each: await denial_reason(client, method, each) for each in sorted(domains)}
-    return {each: reason for each, reason in reasons.items() if reason}
+    reasons = {
+        domain: await get_denial_reason(client, method, domain) for domain in sorted(domains)
+    }
+    return {domain: reason for domain, reason in reasons.items() if reason}

@@ -1,4 +1,4 @@
-"""Turns the values of a form into the arguments of its command, and tells which parameters a form may have."""
+"""Converts form values to command arguments, and restricts which command parameters a form may set."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ import click
 from souverix.cli.program import PROGRAM, program
 from souverix.cli.session import Verb
 from souverix.client import BadInput
-from souverix.console.forms.action import PLACEHOLDER, Action, Field, Values, lines_of
+from souverix.console.forms.action import PLACEHOLDER, Field, FormAction, FormValues, split_lines
 
-# A shared console must not touch its own files or other addresses for a person. So a form has only parameters whose
-# type and whose words in the help are known to stand for plain values.
+# Users of a shared console must not be able to make it read local files or connect to other hosts. A form may therefore
+# set only parameters whose Click type and metavar are on these allowlists.
 _SAFE_TYPES = {
     "text", "boolean", "choice", "integer", "integer range", "parse_duration", "parse_selector", "read_action",
     "read_autonomy", "read_wave", "time_ago", "time_in",
 }  # fmt: skip
-_SAFE_WORDS = {
+_SAFE_METAVARS = {
     "ACTION", "COMMAND", "CONFLICT", "CONTROLLER", "DIGEST", "DOMAIN", "DURATION", "ETAG", "EVENTS", "FIELD", "FILTER",
     "FLAGS", "FREEZE", "FROM", "HEX", "ID", "ITEM", "KEY", "KIND", "LABEL", "LIMIT", "MEMBER", "MODE", "N", "NAME",
     "NODE", "NUMBER", "OPTION", "PERCENT", "PURL", "REASON", "REGION", "REGISTER", "REVISION", "SCORE", "SELECTOR",
     "TAG", "TEXT", "TIME", "TO", "TRANSITION", "UPDATER", "VALUE", "VERSION", "WAVE", "WINDOW", "ZONE",
 }  # fmt: skip
-#: Options about the run itself, which the console decides.
-_OF_THE_RUN = re.compile("--(dry-run|yes|request-id|wait.*)")
+#: Options that control how a command runs. Only the console itself may set them.
+_EXECUTION_OPTIONS = re.compile("--(dry-run|yes|request-id|wait.*)")
 
 
-class WrongField(BadInput):
+class InvalidFieldValue(BadInput):
     """The value of one field is invalid."""
 
     def __init__(self, field: str, message: str, next_step: str = "") -> None:
@@ -40,27 +40,27 @@ class WrongField(BadInput):
 
 
 def is_safe(parameter: click.Parameter) -> bool:
-    """Tells whether a form may give a value to a parameter."""
+    """Returns whether a form is allowed to set a command parameter."""
     is_argument = isinstance(parameter, click.Argument)
-    words = parameter.human_readable_name if is_argument else parameter.metavar or ""
+    metavar = parameter.human_readable_name if is_argument else parameter.metavar or ""
     return (
         parameter.type.name in _SAFE_TYPES
-        and _SAFE_WORDS.issuperset(re.findall("[A-Z]+", words))
+        and _SAFE_METAVARS.issuperset(re.findall("[A-Z]+", metavar))
         and not getattr(parameter, "hidden", False)
-        and not _OF_THE_RUN.fullmatch(parameter.opts[-1])
+        and not _EXECUTION_OPTIONS.fullmatch(parameter.opts[-1])
     )
 
 
 def safe_options(verb: click.Command) -> dict[str, click.Option]:
-    """Returns the options that a form may have, by the names of their fields."""
-    options = (each for each in verb.params if isinstance(each, click.Option))
-    return {each.opts[-1].removeprefix("--"): each for each in options if is_safe(each)}
+    """Returns the command options that a form may set, by field name."""
+    options = (parameter for parameter in verb.params if isinstance(parameter, click.Option))
+    return {option.opts[-1].removeprefix("--"): option for option in options if is_safe(option)}
 
 
 class CommandLine:
-    """The command of an action. Raises `TypeError` if the action declares what a form may not have."""
+    """Builds an action's command line. Raises `TypeError` if the command or one of its fields is unsafe for a form."""
 
-    def __init__(self, action: Action) -> None:
+    def __init__(self, action: FormAction) -> None:
         self._words = action.command.split()
         self._path = [PROGRAM]
         command: Any = program
@@ -68,56 +68,69 @@ class CommandLine:
             self._path.append(self._words[0])
             _, command, self._words = command.resolve_command(click.Context(command), self._words)
         self.verb: Verb = command
-        self.flags = {flag for each in command.params for flag in each.opts}
+        self.flags = {flag for parameter in command.params for flag in parameter.opts}
         self._placeholders = PLACEHOLDER.findall(action.command)
-        safe = safe_options(command)
-        self.options = {name: safe[name] for name in safe if name not in self._placeholders}
-        self.fields = {each.name: each for each in action.fields}
+        allowed_options = safe_options(command)
+        self.options = {
+            name: allowed_options[name]
+            for name in allowed_options
+            if name not in self._placeholders
+        }
+        self.fields = {field.name: field for field in action.fields}
         for name in (*self._placeholders, *self.options.keys() & {"etag"}):
             self.fields.setdefault(name, Field(name))
-        reason = Field("reason", "Reason, for the audit log", is_required=action.needs_reason)
+        reason = Field("reason", "Reason (for the audit log)", is_required=action.needs_reason)
         self.fields.setdefault("reason", reason)
-        fixed = {word[2:] for word in self._words if word.startswith("--")}
-        unsafe = (self.fields.keys() - self._placeholders | fixed) - safe.keys()
-        for each in command.params:
-            if isinstance(each, click.Argument) and not is_safe(each):
-                unsafe.add(each.human_readable_name)
-        if unsafe or "--dry-run" not in self.flags or self._path[1] == "edit":
-            raise TypeError(f"no form can run {action.command!r} with {sorted(unsafe)}")
+        fixed_options = {word[2:] for word in self._words if word.startswith("--")}
+        unsafe_parameters = (
+            self.fields.keys() - self._placeholders | fixed_options
+        ) - allowed_options.keys()
+        for parameter in command.params:
+            if isinstance(parameter, click.Argument) and not is_safe(parameter):
+                unsafe_parameters.add(parameter.human_readable_name)
+        if unsafe_parameters or "--dry-run" not in self.flags or self._path[1] == "edit":
+            raise TypeError(
+                f"command {action.command!r} cannot be run from a form (unsafe parameters: {sorted(unsafe_parameters)})"
+            )
 
     def is_required(self, name: str) -> bool:
-        """Tells whether a field needs a value."""
+        """Returns whether a field is required."""
         option = self.options.get(name)
         return self.fields[name].is_required or bool(option and option.required)
 
-    def runs(self, values: Values) -> dict[str, list[str]]:
-        """Returns the arguments of each run, by its value of `name`. Raises `BadInput`."""
+    def runs(self, values: FormValues) -> dict[str, list[str]]:
+        """Returns the command arguments for each target, by target name. Raises `BadInput` if a value is invalid."""
         names, etags = values.get("name") or [""], values.get("etag", ())
         if len(etags) not in (0, len(names)):
-            raise BadInput("the address is incomplete", "go back, and choose again")
+            raise BadInput(
+                "the URL must contain one etag for each selected resource",
+                "go back and select the resources again",
+            )
         return {
-            name: self._arguments({**values, "name": lines_of(name), "etag": lines_of(etag)})
-            for name, etag in zip_longest(map(short, names), etags, fillvalue="")
+            name: self._arguments({**values, "name": split_lines(name), "etag": split_lines(etag)})
+            for name, etag in zip_longest(map(abbreviate_name, names), etags, fillvalue="")
         }
 
     def text(self, arguments: Sequence[str]) -> str:
-        """Returns a run as people type it."""
+        """Returns the shell-quoted souverixctl command with the given arguments."""
         return shlex.join([*self._path, *arguments])
 
-    def _arguments(self, values: Values) -> list[str]:
+    def _arguments(self, values: FormValues) -> list[str]:
         for name in self._placeholders:
-            if any(each.startswith("-") for each in values.get(name, ())):
-                raise WrongField(name, "a name cannot begin with a dash")
+            if any(value.startswith("-") for value in values.get(name, ())):
+                raise InvalidFieldValue(name, "a name cannot start with a dash")
         arguments: list[str] = []
         for previous, word in zip(["", *self._words], self._words, strict=False):
-            # After an option there must be exactly one word, or the next option would become its value.
-            if (whole := PLACEHOLDER.fullmatch(word)) and not previous.startswith("--"):
-                arguments += values.get(whole[1], ())
+            # An option must be followed by exactly one argument, or it would consume the next option as its value.
+            if (placeholder := PLACEHOLDER.fullmatch(word)) and not previous.startswith("--"):
+                arguments += values.get(placeholder[1], ())
             else:
                 arguments.append(PLACEHOLDER.sub(lambda m: " ".join(values.get(m[1], ())), word))
         for name in self.fields:
-            if name in self.options and (given := values.get(name)):
-                for value in given if self.options[name].multiple else [" ".join(given)]:
+            if name in self.options and (field_values := values.get(name)):
+                for value in (
+                    field_values if self.options[name].multiple else [" ".join(field_values)]
+                ):
                     arguments += self._option(name, value)
         return arguments
 
@@ -126,18 +139,18 @@ class CommandLine:
         if option.is_flag:
             return option.secondary_opts[-1:] if value == "no" else [f"--{name}"]
         if "=" in (option.metavar or ""):
-            value = "=".join(each.strip() for each in value.split("=", 1))
+            value = "=".join(part.strip() for part in value.split("=", 1))
         try:
             option.type.convert(value, option, None)
         except (click.BadParameter, BadInput) as error:
-            raise WrongField(name, error.message, getattr(error, "next_step", "")) from error
+            raise InvalidFieldValue(name, error.message, getattr(error, "next_step", "")) from error
         words = [f"--{name}={value}"] if value.startswith("-") else [f"--{name}", value]
-        # On all pages, a domain includes those below it.
+        # In the console, a domain always includes its subdomains.
         return [*words, "--subtree"] if name == "domain" and "--subtree" in self.flags else words
 
 
-def short(name: str) -> str:
-    """Returns a name as people write it: `d1/p1` for `domains/d1/policies/p1`. Short ones stay."""
-    words = name.split("/")
-    is_full = words[0] in ("attention", "commands", "conflicts", "domains", "nodes")
-    return "/".join(words[1::2]) if is_full and len(words) > 1 else name
+def abbreviate_name(name: str) -> str:
+    """Abbreviates a full resource name, such as `domains/d1/policies/p1` to `d1/p1`. Other names are unchanged."""
+    segments = name.split("/")
+    is_full = segments[0] in ("attention", "commands", "conflicts", "domains", "nodes")
+    return "/".join(segments[1::2]) if is_full and len(segments) > 1 else name

@@ -1,4 +1,4 @@
-"""Waits briefly for the effect of a write that controllers carry out afterwards, so that a notice can name it."""
+"""Waits briefly for an asynchronous write to take effect, so that the success message can report the result."""
 
 from __future__ import annotations
 
@@ -9,20 +9,24 @@ from typing import Any
 
 from souverix.client import AsyncClient, ClientError
 
-#: How long a person is kept waiting. Linked controllers need about a second.
+#: The polling timeout. Connected controllers need about a second.
 MAX_WAIT_S = 4.0
 POLL_INTERVAL_S = 0.2
 
 
-async def read_until(
-    client: AsyncClient, request: Any, holds: Callable[[Any], bool]
+async def poll_until(
+    client: AsyncClient, request: Any, condition: Callable[[Any], bool]
 ) -> tuple[Any, bool]:
-    """Returns the last reply to a read, or None without any; and whether it fulfils a condition."""
+    """Repeats a read request until its reply satisfies `condition`, an error occurs, or `MAX_WAIT_S` has passed.
+
+    Returns:
+        The last reply (None if there was none), and whether it satisfies the condition.
+    """
     reply = None
-    # The write is made, whether or not its effect can be read.
+    # The write has already succeeded, so a failed read must not be reported as an error.
     with suppress(TimeoutError, ClientError):
         async with asyncio.timeout(MAX_WAIT_S):
-            while not holds(reply := await client.call(request)):  # noqa: ASYNC110
+            while not condition(reply := await client.call(request)):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
             return reply, True
     return reply, False

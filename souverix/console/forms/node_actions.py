@@ -1,65 +1,70 @@
-"""What a person can do to one node, or to all nodes of a domain that match a filter."""
+"""Actions on a single node, or on all nodes in a domain that match a filter."""
 
 from __future__ import annotations
 
-from souverix.console.forms.action import Action, Field
+from souverix.console.forms.action import Field, FormAction
 
 _SELECTION = (Field("domain"), Field("filter"))
 
-#: Commands to nodes.
+#: Actions that send a command to nodes.
 COMMANDS = {
-    "ping": Action(
+    "ping": FormAction(
         "Ping",
-        "The agent answers. This tests the path to the node and back.",
+        "Tests connectivity with a round trip to the node's agent.",
         "command ping {name}",
         _SELECTION,
     ),
-    "apply-desired-state": Action(
+    "apply-desired-state": FormAction(
         "Apply desired state",
-        "The node gets its desired version, configuration and policy now.",
+        "Applies the node's desired version, configuration and policy now.",
         "command apply-desired {name}",
         _SELECTION,
     ),
-    "restart": Action(
+    "restart": FormAction(
         "Restart",
-        "The agent restarts, or one of the node's components.",
+        "Restarts the node's agent or one of its components.",
         "command restart {name}",
-        (*_SELECTION, Field("component", "Component", hint="Leave it empty for the agent.")),
+        (*_SELECTION, Field("component", "Component", hint="Leave empty to restart the agent.")),
     ),
 }
 
-#: Steps in the life of a node. They have the names of the API's transitions.
+#: Lifecycle transitions. The keys match the names of the API's `LifecycleTransition` values.
 TRANSITIONS = {
-    "enter-maintenance": Action(
+    "enter-maintenance": FormAction(
         "Enter maintenance",
-        "People work on the node. It keeps what it has, and needs no attention until the time is over.",
+        "Suspends changes and attention items for the node until the maintenance period ends.",
         "set lifecycle {name} enter-maintenance",
         (
             *_SELECTION,
             Field(
-                "duration", "Ends by itself after", "4h", "Such as 30m, 4h or 2d.", is_required=True
+                "duration",
+                "Duration",
+                "4h",
+                "For example, 30m, 4h or 2d. Maintenance then ends automatically.",
+                is_required=True,
             ),
         ),
     ),
-    "leave-maintenance": Action(
+    "leave-maintenance": FormAction(
         "End maintenance",
-        "The node is in service again.",
+        "Returns the node to service.",
         "set lifecycle {name} leave-maintenance",
         _SELECTION,
     ),
-    "quarantine": Action(
+    "quarantine": FormAction(
         "Quarantine",
-        "The node is isolated until a person releases it. It gets no changes, and takes only commands that read.",
+        "Isolates the node until a user releases it. The node receives no changes and accepts only "
+        "read-only commands.",
         "set lifecycle {name} quarantine",
         (
             *_SELECTION,
-            Field("exit-condition", "Condition for its release", "somebody has checked the node"),
+            Field("exit-condition", "Exit condition", "an operator has inspected the node"),
         ),
         needs_reason=True,
     ),
-    "release-from-quarantine": Action(
+    "release-from-quarantine": FormAction(
         "Release from quarantine",
-        "The node is in service again, and gets its desired state.",
+        "Returns the node to service and applies its desired state.",
         "set lifecycle {name} release-from-quarantine",
         _SELECTION,
         needs_reason=True,

@@ -1,4 +1,4 @@
-"""Runs a command of souverixctl with the client of a person, and keeps its requests and replies."""
+"""Runs a souverixctl command with a user's API client, and records its requests and replies."""
 
 from __future__ import annotations
 
@@ -17,30 +17,38 @@ from souverix.cli.global_options import Format
 from souverix.cli.output.output import Output
 from souverix.cli.session import Session
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, WaitedTooLong
-from souverix.console.forms.action import MAX_TARGETS, Form, Outcome, Write
-from souverix.console.forms.command_line import CommandLine, short
+from souverix.console.forms.action import MAX_TARGETS, AcceptedWrite, Form, FormOutcome
+from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.v1 import job_pb2, node_pb2, policy_pb2
 
-#: After this time, a form makes no further call. Browsers wait five minutes for the dry run and the run together.
+#: The timeout for one run. The dry run and the real run must both fit into the browser's five-minute timeout.
 MAX_RUN_S = 120.0
 
-#: Commands block, so they run in threads. A person uses one at a time, and all others wait for one of these.
-_THREADS = ThreadPoolExecutor(8, "form")
+#: Commands block, so they run in a shared thread pool. Each user occupies at most one thread at a time.
+_THREAD_POOL = ThreadPoolExecutor(8, "form")
 
 
-async def run(
+async def run_command(
     client: AsyncClient,
     line: CommandLine,
     runs: Mapping[str, Sequence[str]],
     form: Form,
     write_id: str = "",
-) -> Outcome:
-    """Runs a command once for each list of arguments. Raises `ClientError` if no write is accepted.
+) -> FormOutcome:
+    """Runs a form's command once for each target.
 
-    Without `write_id`, it is a dry run. With the same one, the controller makes no write twice.
+    Args:
+        client: The user's API client.
+        line: The command to run.
+        runs: The command arguments, by target name.
+        form: The submitted form, which is included in the outcome.
+        write_id: The idempotency key from which request IDs are derived, or empty for a dry run.
+
+    Raises:
+        ClientError: If none of the writes is accepted.
     """
-    outcome = Outcome(form, is_done=bool(write_id))
-    session = _FormSession(_Calls(client, outcome, write_id), outcome)
+    outcome = FormOutcome(form, is_done=bool(write_id))
+    session = _FormSession(_BlockingClient(client, outcome, write_id), outcome)
     flags = [*line.flags & {"--yes"}, *([] if write_id else ["--dry-run"])]
 
     def run_all() -> None:
@@ -50,27 +58,29 @@ async def run(
                     line.verb.run(session, context, "console")
             except click.UsageError as error:
                 raise BadInput(error.format_message()) from error
-            except ValueError as error:  # A number does not fit into its field of the request.
+            except ValueError as error:  # A number is out of range for its protobuf field.
                 outcome.failures[name] = BadInput(str(error))
             except ClientError as error:
-                # A command for many nodes ends with a summary of the refusals, which are known already.
+                # Skip the summary error of a bulk command, because the individual failures are already recorded.
                 if name or type(error) is not ClientError or not outcome.failures:
                     outcome.failures[name] = error
 
-    await asyncio.get_running_loop().run_in_executor(_THREADS, run_all)
+    await asyncio.get_running_loop().run_in_executor(_THREAD_POOL, run_all)
     if not outcome.writes:
         errors = outcome.failures.values()
         raise max(
-            errors, key=lambda error: error.outcome_unknown, default=BadInput("nothing matches")
+            errors,
+            key=lambda error: error.outcome_unknown,
+            default=BadInput("no matching resources found"),
         )
     outcome.node_count = session.changed_node_count
     return outcome
 
 
-class _Calls:
-    """The blocking client of a command. It passes each call to the person's client, on the event loop."""
+class _BlockingClient:
+    """A blocking client for CLI commands that forwards each RPC to the user's async client on the event loop."""
 
-    def __init__(self, client: AsyncClient, outcome: Outcome, write_id: str) -> None:
+    def __init__(self, client: AsyncClient, outcome: FormOutcome, write_id: str) -> None:
         self._client = client
         self._outcome = outcome
         self._write_id = write_id
@@ -85,8 +95,8 @@ class _Calls:
             if isinstance(reply, policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse):
                 self._outcome.plan = reply
             return reply
-        name = short(getattr(request, "name", ""))
-        # Whatever the command does with its option: a preview writes nothing.
+        name = abbreviate_name(getattr(request, "name", ""))
+        # Guarantee that a preview never writes, even if the command mishandles --dry-run.
         request.validate_only = not self._write_id
         if self._write_id:
             content = (
@@ -95,12 +105,12 @@ class _Calls:
             request.request_id = hashlib.sha256(content.encode()).hexdigest()[:32]
         try:
             reply = self._wait(self._client.call(request), is_write=bool(self._write_id))
-        except Refused as refused:
+        except Refused as error:
             if name:
-                self._outcome.failures[name] = refused
+                self._outcome.failures[name] = error
             raise
         self._outcome.failures.pop(name, None)
-        self._outcome.writes.append(Write(request, reply))
+        self._outcome.writes.append(AcceptedWrite(request, reply))
         return reply
 
     def fetch_all(self, request: Any) -> Any:
@@ -108,47 +118,50 @@ class _Calls:
         reply = self._wait(self._client.fetch_all(request, limit))
         if reply.next_page_token:
             raise BadInput(
-                f"{reply.total_size:,} nodes match, and at most {MAX_TARGETS:,} can be changed here",
+                f"{reply.total_size:,} nodes match, but the console can change at most "
+                f"{MAX_TARGETS:,} at a time",
                 "narrow the filter, or use the command line",
             )
         return reply
 
     def _wait(self, call: Coroutine[Any, Any, Any], *, is_write: bool = False) -> Any:
-        left_s = self._end_s - time.monotonic()
-        timed_out = WaitedTooLong("the time was up", "repeat this for what is left")
-        if left_s <= 0:
+        remaining_s = self._end_s - time.monotonic()
+        timeout_error = WaitedTooLong(
+            "the operation timed out", "submit the form again to process the remaining resources"
+        )
+        if remaining_s <= 0:
             call.close()
-            raise timed_out
-        # The task inherits this thread's context, and with it the reason for the audit log.
+            raise timeout_error
+        # The task inherits this thread's context variables, including the audit reason.
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
-            return future.result(left_s)
+            return future.result(remaining_s)
         except TimeoutError as error:
             future.cancel()
-            timed_out.outcome_unknown = is_write
-            raise timed_out from error
+            timeout_error.outcome_unknown = is_write
+            raise timeout_error from error
 
 
-class _Warnings(Output):
-    """Keeps the warnings of a command, and prints nothing."""
+class _WarningCollector(Output):
+    """Collects a command's warnings and discards all other output."""
 
-    def __init__(self, outcome: Outcome) -> None:
+    def __init__(self, outcome: FormOutcome) -> None:
         super().__init__(Format.TABLE, file=io.StringIO())
         self._warnings = outcome.warnings
 
     def warn(self, text: str) -> None:
-        # A form has its own words for receipts.
+        # Skip warnings about write receipts, which the form reports separately.
         if text not in self._warnings and not text.startswith("written by "):
             self._warnings.append(text)
 
 
 class _FormSession(Session):
-    def __init__(self, calls: Any, outcome: Outcome) -> None:
+    def __init__(self, calls: Any, outcome: FormOutcome) -> None:
         super().__init__(ChainMap())
         self.connection = calls
-        self.output = _Warnings(outcome)
+        self.output = _WarningCollector(outcome)
 
     @property
     def context(self) -> NoReturn:
-        """The contexts on this host are not those of the person."""
-        raise BadInput("this is only possible on the command line")
+        """Raises `BadInput`, because the CLI contexts on the console's host do not belong to the user."""
+        raise BadInput("this operation is only available on the command line")

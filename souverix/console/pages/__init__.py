@@ -1,1 +1,1 @@
-"""One module for each page, or for a part that several pages share."""
+"""Console pages, and the components that they share."""

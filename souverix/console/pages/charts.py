@@ -1,4 +1,4 @@
-"""Charts as SVG. Styles and colours come from the style sheet, so that they fit both themes."""
+"""SVG charts. Their colours come from the style sheet, so that they work in both themes."""
 
 from __future__ import annotations
 
@@ -10,107 +10,123 @@ from markupsafe import Markup, escape
 from souverix.console.display import MODES, format_percent
 from souverix.v1.domain_pb2 import ModeCount
 
-#: Width of each chart in its own units. The browser scales it.
+#: Chart width in SVG units. The browser scales the chart to fit.
 WIDTH = 1000
 
-#: Height of a chart over time.
+#: Height of a time series chart, in SVG units.
 HEIGHT = 100
 
-#: Least width of a part, so that a few of many are seen.
+#: Minimum width of a bar segment, so that small fractions stay visible.
 MIN_WIDTH = 4
 
 
-def mode_bar(counts: Iterable[ModeCount]) -> Markup:
-    """Draws the nodes by connectivity mode as one bar. Its label has the numbers."""
-    by_mode: dict[int, int] = {each.mode: each.node_count for each in counts if each.node_count}
-    shown = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
+def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
+    """Draws a stacked bar of node counts by connectivity mode, with the percentages in its accessible label."""
+    by_mode: dict[int, int] = {entry.mode: entry.node_count for entry in counts if entry.node_count}
+    mode_counts = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
     total = sum(by_mode.values())
-    text = ", ".join(f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in shown)
-    return _bar([(_style(mode), count) for mode, count in shown], text or "no nodes")
+    text = ", ".join(
+        f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in mode_counts
+    )
+    return _draw_bar(
+        [(_mode_css_class(mode), count) for mode, count in mode_counts], text or "no nodes"
+    )
 
 
-def progress(done: int, failed: int, busy: int, total: int) -> Markup:
-    """Draws how many nodes are updated, how many failed, and how many are being updated."""
-    left = total - done - failed - busy
-    parts = [("done", done), ("failed", failed), ("arrived", busy), ("left", left)]
-    return _bar(parts, f"{done} of {total} updated, {failed} failed")
+def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> Markup:
+    """Draws a rollout progress bar.
+
+    Args:
+        done: The number of updated nodes.
+        failed: The number of nodes whose update failed.
+        in_progress: The number of nodes that are updating or soaking.
+        total: The number of all nodes, including those that have not started.
+    """
+    remaining = total - done - failed - in_progress
+    segments = [("done", done), ("failed", failed), ("arrived", in_progress), ("left", remaining)]
+    return _draw_bar(segments, f"{done} of {total} updated, {failed} failed")
 
 
-def replay(applied: int, arrived: int, total: int) -> Markup:
-    """Draws how much of a node's backlog has taken effect, and how much has only arrived."""
-    waiting = max(0, arrived - applied)
-    left = max(0, total - applied - waiting)
-    parts = [("done", applied), ("arrived", waiting), ("left", left)]
-    return _bar(parts, f"{applied} of {total} reports are in effect, {waiting} more have arrived")
+def draw_replay_bar(applied: int, received: int, total: int) -> Markup:
+    """Draws the replay progress of a node's backlog, distinguishing applied reports from those only received."""
+    waiting = max(0, received - applied)
+    remaining = max(0, total - applied - waiting)
+    segments = [("done", applied), ("arrived", waiting), ("left", remaining)]
+    return _draw_bar(segments, f"{applied} of {total} reports applied, {waiting} more received")
 
 
-def share(part: int, whole: int) -> Markup:
-    """Draws a number beside another one, such as the largest of a table. The number itself stands in the table."""
-    return _bar([("arrived", part), ("left", whole - part)], f"{part}")
+def draw_fraction_bar(part: int, whole: int) -> Markup:
+    """Draws a bar that is filled to the fraction `part / whole`."""
+    return _draw_bar([("arrived", part), ("left", whole - part)], f"{part}")
 
 
-def trend(
-    parts: Sequence[tuple[datetime, datetime, int | None]],
+def draw_time_series(
+    periods: Sequence[tuple[datetime, datetime, int | None]],
     scales: Iterable[int],
     format_value: Callable[[int], str],
     usual: int,
 ) -> Markup:
-    """Draws a value over time as columns: begin, end and value of each. A time without a value is a grey area.
+    """Draws a time series as a column chart.
 
-    The upper end of the chart is the first of `scales` that fits. `format_value` formats values. A line marks the value
-    `usual` if it is not 0.
+    Args:
+        periods: The start, end and value of each column. A period without a value is drawn in grey.
+        scales: Candidate maximums for the y-axis, in ascending order. The first that fits all values is used.
+        format_value: Formats a value for labels and tooltips.
+        baseline: The value at which to draw a dashed line, or 0 for no line.
     """
-    most = max((value for _, _, value in parts if value is not None), default=0)
-    top = next((scale for scale in scales if scale >= most), most)
-    begin = parts[0][0]
-    whole_s = (parts[-1][1] - begin).total_seconds()
-    drawn = []
-    for start, end, value in parts:
-        height = HEIGHT if value is None else HEIGHT * value / top
-        text = "not known" if value is None else format_value(value)
-        drawn.append(
+    peak = max((value for _, _, value in periods if value is not None), default=0)
+    axis_max = next((scale for scale in scales if scale >= peak), peak)
+    chart_start = periods[0][0]
+    duration_s = (periods[-1][1] - chart_start).total_seconds()
+    elements = []
+    for start, end, value in periods:
+        height = HEIGHT if value is None else HEIGHT * value / axis_max
+        text = "no data" if value is None else format_value(value)
+        elements.append(
             Markup(
                 '<rect class="{}" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
             ).format(
                 "left" if value is None else "done",
-                WIDTH * (start - begin).total_seconds() / whole_s,
+                WIDTH * (start - chart_start).total_seconds() / duration_s,
                 HEIGHT - height,
-                WIDTH * (end - start).total_seconds() / whole_s,
+                WIDTH * (end - start).total_seconds() / duration_s,
                 height,
                 f"{start:%d %b %H:%M} to {end:%d %b %H:%M} UTC: {text}",
             )
         )
-    if 0 < usual <= top:
-        drawn.append(
+    if 0 < usual <= axis_max:
+        elements.append(
             Markup('<line class="usual" x1="0" x2="{0}" y1="{1:.1f}" y2="{1:.1f}"/>').format(
-                WIDTH, HEIGHT - HEIGHT * usual / top
+                WIDTH, HEIGHT - HEIGHT * usual / axis_max
             )
         )
     return Markup(
         '<div class="trend verbatim"><span>{}</span><svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
         ' aria-label="{}">{}</svg><span>0</span></div>'
     ).format(
-        format_value(top), WIDTH, HEIGHT, f"at most {format_value(most)}", Markup("").join(drawn)
+        format_value(axis_max),
+        WIDTH,
+        HEIGHT,
+        f"peak {format_value(peak)}",
+        Markup("").join(elements),
     )
 
 
-def _bar(parts: Sequence[tuple[str, float]], label: str) -> Markup:
-    """Draws parts side by side: the style and the size of each."""
-    total = sum(size for _, size in parts) or 1
-    wanted = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size in parts]
-    scale = WIDTH / (sum(wanted) or WIDTH)
+def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:
+    """Draws a stacked bar from (CSS class, size) pairs."""
+    total = sum(size for _, size in segments) or 1
+    widths = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size in segments]
+    scale = WIDTH / (sum(widths) or WIDTH)
     # `Markup.format` is too slow for a page with hundreds of bars.
-    drawn, at = "", 0.0
-    for (style, _), width in zip(parts, wanted, strict=True):
-        drawn += (
-            f'<rect class="{style}" x="{at * scale:.1f}" width="{width * scale:.1f}" height="24"/>'
-        )
-        at += width
+    rectangles, offset = "", 0.0
+    for (style, _), width in zip(segments, widths, strict=True):
+        rectangles += f'<rect class="{style}" x="{offset * scale:.1f}" width="{width * scale:.1f}" height="24"/>'
+        offset += width
     return Markup(  # noqa: S704 - Only the label is not ours, and it is escaped.
         f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
-        f' aria-label="{escape(label)}">{drawn}</svg>'
+        f' aria-label="{escape(label)}">{rectangles}</svg>'
     )
 
 
-def _style(mode: int) -> str:
+def _mode_css_class(mode: int) -> str:
     return f"mode-{MODES[mode].label.replace(' ', '-')}"

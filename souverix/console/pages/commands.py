@@ -1,4 +1,4 @@
-"""One command: at which nodes it is done, and what they answered."""
+"""The command page, which shows the delivery state and result for each target node."""
 
 from __future__ import annotations
 
@@ -7,30 +7,34 @@ from collections.abc import Mapping
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.console.display import label
-from souverix.console.forms.action import Offer
-from souverix.console.lists import Columns, paged
-from souverix.console.view import View
+from souverix.console.display import enum_label
+from souverix.console.forms.action import ActionButton
+from souverix.console.lists import Columns, fetch_page
+from souverix.console.view import PageView
 from souverix.v1 import command_pb2
 
 
 async def show_command(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows a command, and its nodes: all, or those in one state."""
+) -> PageView:
+    """Shows a command and its deliveries, optionally filtered by state."""
     name, state = f"commands/{path['command']}", query.get("state", "")
     command = (await client.call(command_pb2.GetCommandRequest(name=name))).command
     counts = {field.name: count for field, count in command.deliveries.ListFields()}
     request = command_pb2.ListDeliveriesRequest(
         name=name,
         states=[f"DELIVERY_STATE_{state.upper()}"] if state else [],
-        # An export goes by node, so that it misses none whose state changes meanwhile.
+        # Exports are ordered by node, so that no row is skipped if a delivery changes state between pages.
         failures_first=not (state or "export" in query),
     )
     total = counts.get(state, 0) if state else command.target_count
-    deliveries = await paged(client, request, query, COLUMNS, total=lambda _: total)
-    ended = (
-        "it is done" if command.done else "asked for already" if command.cancel_requested else ""
+    deliveries = await fetch_page(client, request, query, COLUMNS, total=lambda _: total)
+    disabled_reason = (
+        "The command has finished."
+        if command.done
+        else "Cancellation was already requested."
+        if command.cancel_requested
+        else ""
     )
     values = {
         "command": command,
@@ -38,13 +42,13 @@ async def show_command(
         "counts": counts.items(),
         "state": state,
         "deliveries": deliveries,
-        "offers": [Offer("cancel-command", ended)],
+        "offers": [ActionButton("cancel-command", disabled_reason)],
     }
-    return View("command", f"Command: {format_action(command.action)}", values)
+    return PageView("command", f"Command: {format_action(command.action)}", values)
 
 
 def format_action(action: command_pb2.Action) -> str:
-    """Returns what nodes should do, such as "restart gateway"."""
+    """Formats a command's action, such as "restart gateway"."""
     kind = action.WhichOneof("action") or "unknown"
     detail = {
         "restart": action.restart.component,
@@ -53,12 +57,12 @@ def format_action(action: command_pb2.Action) -> str:
     return f"{kind.replace('_', ' ')} {detail}".strip()
 
 
-def answer_of(delivery: command_pb2.Delivery) -> str:
-    """Returns what a node answered, or why it has not."""
-    answers = sorted(MessageToDict(delivery.output).items())
+def format_result(delivery: command_pb2.Delivery) -> str:
+    """Formats a delivery's error or output, or the reason why it has no result."""
+    output_fields = sorted(MessageToDict(delivery.output).items())
     text = ", ".join(
         f"{name.replace('_', ' ')} {value}"
-        for name, value in answers
+        for name, value in output_fields
         if value not in ("", None) and not name.endswith(("_time", "_hash"))
     )
     return delivery.error_message or text or delivery.reason.replace("_", " ").lower()
@@ -66,7 +70,7 @@ def answer_of(delivery: command_pb2.Delivery) -> str:
 
 COLUMNS: Columns = {
     "Node": lambda delivery: delivery.node,
-    "State": lambda delivery: label(delivery, "state"),
+    "State": lambda delivery: enum_label(delivery, "state"),
     "Since": lambda delivery: delivery.update_time,
-    "Answer": answer_of,
+    "Result": format_result,
 }

@@ -1,4 +1,4 @@
-"""What a node should have beside what it reports, value by value, and who declares it."""
+"""Compares a node's desired and actual state field by field, and finds the source of each desired value."""
 
 from __future__ import annotations
 
@@ -10,42 +10,42 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from souverix.console.display import label
+from souverix.console.display import enum_label
 from souverix.formatting import whole_numbers
 from souverix.v1 import drift_pb2, node_pb2
 
 _PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
 
 
-class Row(NamedTuple):
-    """A value that a node should have, beside the one that it reports."""
+class DriftRow(NamedTuple):
+    """The desired and actual value of one field."""
 
     field: str
     desired: str
     actual: str
-    #: How serious the difference is. Empty: there is none.
+    #: The drift severity, or empty if the field has no drift.
     severity: str = ""
-    #: Name of the node or policy that declares the desired value. Empty: none does.
+    #: The name of the node or policy that declares the desired value, if any.
     source: str = ""
-    #: Field for the page that explains the desired value; empty if there is none.
+    #: The field path to pass to the page that explains the desired value, or empty if there is no explanation.
     why: str = ""
 
 
 class WaivedRow(NamedTuple):
-    """A difference that somebody accepted for a time."""
+    """A drifted field that is covered by a temporary waiver."""
 
-    row: Row
+    row: DriftRow
     waiver: drift_pb2.DriftWaiver
 
 
-class Comparison(NamedTuple):
-    """All values of a node."""
+class StateComparison(NamedTuple):
+    """A node's fields, grouped by drift status."""
 
-    different: list[Row]
+    different: list[DriftRow]
     waived: list[WaivedRow]
-    #: Values that are as they should be, or that nobody declares.
-    same: list[Row]
-    #: Further fields of the configuration that differ. The controller names only the first ones.
+    #: Fields that match their desired value or have none.
+    same: list[DriftRow]
+    #: The number of drifted configuration fields that the controller omitted from its truncated list.
     more_count: int
 
 
@@ -60,148 +60,166 @@ def field_label(path: str) -> str:
     return f"{component}:{match[2]}" if match[2] else f"{component} {match[3]}"
 
 
-def compare(node: node_pb2.Node) -> Comparison:
-    """Compares the desired with the actual state of a node."""
+def compare(node: node_pb2.Node) -> StateComparison:
+    """Compares a node's desired state with its actual state."""
     sources = node.effective_desired_state.decided_by
-    different = [_with_source(row, sources) for row in _differences(node)]
-    waived = [
-        WaivedRow(_with_source(row, sources), each.waiver)
-        for each in node.drift.waived
-        for row in _waived_rows(each)
+    drifted_rows = [_with_source(row, sources) for row in _drifted_rows(node)]
+    waived_rows = [
+        WaivedRow(_with_source(row, sources), waived_drift.waiver)
+        for waived_drift in node.drift.waived
+        for row in _waived_rows(waived_drift)
     ]
-    listed = {row.field for row in (*different, *(each.row for each in waived))}
+    listed_fields = {
+        row.field for row in (*drifted_rows, *(waived_row.row for waived_row in waived_rows))
+    }
     config = node.drift.config_drift
     more_count = max(0, config.objects - len(config.details))
-    same = [
+    matching_rows = [
         _with_source(row, sources)
-        for row in _declared(node)
-        if not _is_listed(row.field, listed) and (row.desired == row.actual or not more_count)
+        for row in _all_component_rows(node)
+        if not _is_listed(row.field, listed_fields)
+        and (row.desired == row.actual or not more_count)
     ]
-    return Comparison(different, waived, same, more_count)
+    return StateComparison(drifted_rows, waived_rows, matching_rows, more_count)
 
 
-def _differences(node: node_pb2.Node) -> Iterator[Row]:
+def _drifted_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
     drift = node.drift
     for name, spec in sorted(node.effective_desired_state.desired_state.components.items()):
-        if (path := _path(name, "target_version")) in drift.unknown_fields:
-            yield Row(path, spec.target_version, "", "not reported")
+        if (path := _component_path(name, "target_version")) in drift.unknown_fields:
+            yield DriftRow(path, spec.target_version, "", "not reported")
     for version in drift.version_drifts:
-        yield _version(version)
+        yield _version_row(version)
     for component in drift.component_drifts:
-        yield _component(component)
+        yield _component_row(component)
     for field in drift.config_drift.details:
-        yield _configuration(field)
+        yield _configuration_row(field)
     policy = drift.policy_drift
     if (policy.policy, policy.policy_version) != (policy.actual_policy, policy.actual_version):
-        yield _policy(policy)
+        yield _policy_row(policy)
     for value in policy.values:
-        yield _value(value)
+        yield _limit_row(value)
 
 
-def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
+def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[DriftRow]:
     kind = waived.WhichOneof("difference")
     if kind is not None:
-        show: Any = {
-            "version": _version,
-            "configuration": _configuration,
-            "policy": _policy,
-            "value": _value,
-            "component": _component,
+        build_row: Any = {
+            "version": _version_row,
+            "configuration": _configuration_row,
+            "policy": _policy_row,
+            "value": _limit_row,
+            "component": _component_row,
         }[kind]
-        yield show(getattr(waived, kind))
+        yield build_row(getattr(waived, kind))
 
 
-def _version(version: drift_pb2.VersionDrift) -> Row:
-    path = _path(version.component, "target_version")
-    return Row(path, version.desired, _actual(version), label(version, "severity"))
+def _version_row(version: drift_pb2.VersionDrift) -> DriftRow:
+    path = _component_path(version.component, "target_version")
+    return DriftRow(path, version.desired, _format_actual(version), enum_label(version, "severity"))
 
 
-def _component(component: drift_pb2.ComponentDrift) -> Row:
-    severity = label(component, "severity")
-    return Row(component.field, component.desired, _actual(component), severity)
+def _component_row(component: drift_pb2.ComponentDrift) -> DriftRow:
+    severity = enum_label(component, "severity")
+    return DriftRow(component.field, component.desired, _format_actual(component), severity)
 
 
-def _actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
-    """Returns what the node has. The desired version differs by its content."""
+def _format_actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
+    """Formats the actual value, adding the impact if the installed content differs from the expected content."""
     is_content = drift.impact in ("damaged", "other_content", "changed")
     return f"{drift.actual}, {drift.impact.replace('_', ' ')}" if is_content else drift.actual
 
 
-def _configuration(field: drift_pb2.ConfigDifference) -> Row:
+def _configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
     desired, actual = (
-        _text(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
+        _format_value(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
         for side in ("desired", "actual")
     )
-    path = _path(field.component, f"configuration.{field.field}")
-    return Row(path, desired, actual, label(field, "severity"))
+    path = _component_path(field.component, f"configuration.{field.field}")
+    return DriftRow(path, desired, actual, enum_label(field, "severity"))
 
 
-def _policy(policy: drift_pb2.PolicyDrift) -> Row:
+def _policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
     desired = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
-    return Row("policy", desired, actual, label(policy, "severity"), why="governing_policy")
+    return DriftRow(
+        "policy", desired, actual, enum_label(policy, "severity"), why="governing_policy"
+    )
 
 
-def _value(value: drift_pb2.ValueDrift) -> Row:
-    return Row(value.value, value.limit, value.actual, label(value, "severity"), value.policy)
+def _limit_row(value: drift_pb2.ValueDrift) -> DriftRow:
+    return DriftRow(
+        value.value, value.limit, value.actual, enum_label(value, "severity"), value.policy
+    )
 
 
-def _declared(node: node_pb2.Node) -> Iterator[Row]:
+def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
     """Yields the version and each configuration key of every component, whether they differ or not."""
-    declared = node.effective_desired_state.desired_state.components
-    reported = {each.name: each for each in node.actual_state.components}
-    for name in sorted({*declared, *reported}):
-        desired = declared.get(name, node_pb2.ComponentSpec())
-        actual = reported.get(name, node_pb2.ComponentState())
+    specs = node.effective_desired_state.desired_state.components
+    states = {component.name: component for component in node.actual_state.components}
+    for name in sorted({*specs, *states}):
+        desired = specs.get(name, node_pb2.ComponentSpec())
+        actual = states.get(name, node_pb2.ComponentState())
         if desired.target_version or actual.version:
-            yield Row(
-                _path(name, "target_version"), desired.target_version or "any", actual.version
+            yield DriftRow(
+                _component_path(name, "target_version"),
+                desired.target_version or "any",
+                actual.version,
             )
-        wanted, found = _fields(desired.configuration), _fields(actual.configuration)
-        for key in sorted(wanted | found):
-            yield Row(_path(name, f"configuration.{key}"), wanted.get(key, ""), found.get(key, ""))
+        desired_config, actual_config = (
+            _flatten_configuration(desired.configuration),
+            _flatten_configuration(actual.configuration),
+        )
+        for key in sorted(desired_config | actual_config):
+            yield DriftRow(
+                _component_path(name, f"configuration.{key}"),
+                desired_config.get(key, ""),
+                actual_config.get(key, ""),
+            )
 
 
-def _path(component: str, field: str) -> str:
-    return f"components.{_spelled(component)}.{field}"
+def _component_path(component: str, field: str) -> str:
+    return f"components.{_quote_segment(component)}.{field}"
 
 
-def _spelled(name: str) -> str:
-    """Returns a name as controllers spell it in a path."""
+def _quote_segment(name: str) -> str:
+    """Quotes a field path segment if necessary, in the same way as the controller."""
     return name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
 
 
-def _fields(configuration: Message) -> dict[str, str]:
-    """Returns the fields of nested objects, each with its path."""
-    return dict(_flat(MessageToDict(configuration), ""))
+def _flatten_configuration(configuration: Message) -> dict[str, str]:
+    """Flattens a nested configuration into formatted values by field path."""
+    return dict(_flatten(MessageToDict(configuration), ""))
 
 
-def _flat(document: Mapping[str, Any], above: str) -> Iterator[tuple[str, str]]:
+def _flatten(document: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
     for name, value in document.items():
-        path = above + _spelled(name)
+        path = prefix + _quote_segment(name)
         if isinstance(value, dict) and value:
-            yield from _flat(value, f"{path}.")
+            yield from _flatten(value, f"{path}.")
         else:
-            yield path, _text(value)
+            yield path, _format_value(value)
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return value
     return json.dumps(whole_numbers(value), ensure_ascii=False, sort_keys=True)
 
 
-def _is_listed(field: str, listed: set[str]) -> bool:
-    """Tells whether a field, or an object around it, is among others."""
-    return any(field == each or field.startswith(f"{each}.") for each in listed)
+def _is_listed(field: str, paths: set[str]) -> bool:
+    """Returns whether `paths` contains a field or one of its parents."""
+    return any(field == path or field.startswith(f"{path}.") for path in paths)
 
 
-def _with_source(row: Row, sources: Mapping[str, str]) -> Row:
-    """Adds who declares the desired value, and where this is explained."""
+def _with_source(row: DriftRow, sources: Mapping[str, str]) -> DriftRow:
+    """Returns the row with the source of its desired value and the path for the explanation page filled in."""
     field = row.field
-    whole = min((each for each in sources if _is_listed(field, {each})), key=len, default="")
-    if not whole:
+    outermost_path = min(
+        (path for path in sources if _is_listed(field, {path})), key=len, default=""
+    )
+    if not outermost_path:
         return row
-    # A key that nothing declares has no source, but its page says so.
-    source = sources.get(field, sources[whole]) if row.desired else ""
+    # An undeclared key has no source, but still links to the explanation page.
+    source = sources.get(field, sources[outermost_path]) if row.desired else ""
     return row._replace(source=source, why=f"effective_desired_state.desired_state.{field}")

@@ -1,4 +1,4 @@
-"""Conflicts: their values side by side, and how one is settled."""
+"""The conflicts page, which compares conflicting values side by side, and the forms that resolve a conflict."""
 
 from __future__ import annotations
 
@@ -9,55 +9,61 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.console.display import label, parse_time
-from souverix.console.forms.action import Action, Field, Outcome, Panel, denial_reasons
-from souverix.console.lists import Columns, paged, sliced
+from souverix.console.display import enum_label, parse_time
+from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel, get_denial_reasons
+from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.pages.audit import resource_parts
-from souverix.console.view import View
+from souverix.console.view import PageView
 from souverix.v1 import aspect_names, conflict_pb2
 
-#: Number of conflicts on a page whose changes are shown inline. Each costs a call; the others get a link.
+#: Number of conflicts per page whose changes are shown inline. Each needs an RPC, so the others only get a link.
 MAX_COMPARED = 10
 
 
-class Row(NamedTuple):
-    """One field in all values of a conflict."""
+class ConflictRow(NamedTuple):
+    """One field, compared across all sides of a conflict."""
 
     path: str
-    #: For each value. None: it is not set there.
+    #: The field's formatted value on each side, or None where it is not set.
     texts: tuple[str | None, ...]
     differs: bool
 
 
-def compare(conflict: conflict_pb2.Conflict) -> list[Row]:
-    """Returns all fields of the values of a conflict, first those that differ."""
-    # JSON leaves out what is false, and a deletion is just that.
+def compare(conflict: conflict_pb2.Conflict) -> list[ConflictRow]:
+    """Returns a row for every field in a conflict's values, with the differing fields first."""
+    # Protobuf JSON omits false values, so a deletion (exists=false) would otherwise have no fields.
     default = {"exists": False} if conflict.aspect == aspect_names.EXISTENCE else {}
-    values = [dict(_leaves(default | MessageToDict(each.value))) for each in conflict.values]
+    values = [dict(_iter_leaves(default | MessageToDict(side.value))) for side in conflict.values]
     rows = []
     for path in sorted({path for value in values for path in value}):
-        found = [value.get(path) for value in values]
-        exact = [None if each is None else json.dumps(each, sort_keys=True) for each in found]
-        texts = [None if each is None else _text(each) for each in found]
-        # Values that differ must not look alike, as 1 and "1" would.
-        shown = texts if len(set(texts)) == len(set(exact)) else exact
-        rows.append(Row(".".join(path), tuple(shown), len(set(exact)) > 1))
+        field_values = [value.get(path) for value in values]
+        json_texts = [
+            None if field_value is None else json.dumps(field_value, sort_keys=True)
+            for field_value in field_values
+        ]
+        texts = [
+            None if field_value is None else _format_value(field_value)
+            for field_value in field_values
+        ]
+        # Fall back to JSON if different values, such as 1 and "1", would look the same.
+        cells = texts if len(set(texts)) == len(set(json_texts)) else json_texts
+        rows.append(ConflictRow(".".join(path), tuple(cells), len(set(json_texts)) > 1))
     return sorted(rows, key=lambda row: not row.differs)
 
 
-def _leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    if isinstance(value, list) and any(isinstance(each, dict) for each in value):
-        value = {str(number): each for number, each in enumerate(value, 1)}
+def _iter_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
+        value = {str(number): item for number, item in enumerate(value, 1)}
     if isinstance(value, dict) and (value or not path):
-        for name, each in value.items():
-            yield from _leaves(each, (*path, name))
+        for name, child in value.items():
+            yield from _iter_leaves(child, (*path, name))
     else:
         yield path, "null" if value is None else value
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, list):
-        return ", ".join(map(_text, value)) or "empty"
+        return ", ".join(map(_format_value, value)) or "empty"
     if isinstance(value, bool):
         return "yes" if value else "no"
     return str(value).removesuffix(".0") if isinstance(value, float) else str(value or "empty")
@@ -67,98 +73,108 @@ COLUMNS: Columns = {
     "Conflict": lambda conflict: conflict.name,
     "Domain": lambda conflict: conflict.domain,
     "Resource": lambda conflict: conflict.resource,
-    "Part": lambda conflict: conflict.aspect,
-    "State": lambda conflict: label(conflict, "state"),
+    "Aspect": lambda conflict: conflict.aspect,
+    "State": lambda conflict: enum_label(conflict, "state"),
     "Recorded": lambda conflict: conflict.record_time,
-    "Writers, winner first": lambda conflict: " | ".join(
-        f"{each.principal} at {each.controller}" for each in conflict.values
+    "Authors (winner first)": lambda conflict: " | ".join(
+        f"{side.principal} at {side.controller}" for side in conflict.values
     ),
     "Differences": lambda conflict: "\n".join(
-        f"{row.path}: {' | '.join(each or '(none)' for each in row.texts)}"
+        f"{row.path}: {' | '.join(text or '(none)' for text in row.texts)}"
         for row in compare(conflict)
         if row.differs
     ),
-    "Why it won": lambda conflict: conflict.win_explanation,
+    "Win reason": lambda conflict: conflict.win_explanation,
 }
 
 
 async def list_conflicts(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the open or the settled conflicts of a domain and below, newest first; or the one with an `id`."""
+) -> PageView:
+    """Lists the open or resolved conflicts in a domain's subtree, newest first, or only the conflict given by `id`."""
     domain, past = path["domain"], parse_time(query.get("at", ""))
-    state, only = query.get("state", ""), "" if past else query.get("id", "")
+    state, conflict_id = query.get("state", ""), "" if past else query.get("id", "")
     comparisons = {}
-    if only:
-        one = await client.call(conflict_pb2.GetConflictRequest(name=f"conflicts/{only}"))
-        found = sliced([one.conflict], query, COLUMNS)
-        comparisons[one.conflict.name] = one.comparison
-    else:
-        wanted = conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
-        request = conflict_pb2.ListConflictsRequest(
-            domain=domain, include_subtree=True, states=[wanted], as_of_time=past
+    if conflict_id:
+        conflict_reply = await client.call(
+            conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict_id}")
         )
-        found = await paged(client, request, query, COLUMNS)
-        for each in () if past else found.rows[:MAX_COMPARED]:
-            reply = await client.call(conflict_pb2.GetConflictRequest(name=each.name))
-            comparisons[each.name] = reply.comparison
-    denied = await denial_reasons(
-        client, "ConflictService/RestoreConflictValue", domain, {each.domain for each in found.rows}
+        listing = paginate([conflict_reply.conflict], query, COLUMNS)
+        comparisons[conflict_reply.conflict.name] = conflict_reply.comparison
+    else:
+        state_filter = (
+            conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
+        )
+        request = conflict_pb2.ListConflictsRequest(
+            domain=domain, include_subtree=True, states=[state_filter], as_of_time=past
+        )
+        listing = await fetch_page(client, request, query, COLUMNS)
+        for conflict in () if past else listing.rows[:MAX_COMPARED]:
+            reply = await client.call(conflict_pb2.GetConflictRequest(name=conflict.name))
+            comparisons[conflict.name] = reply.comparison
+    denials = await get_denial_reasons(
+        client,
+        "ConflictService/RestoreConflictValue",
+        domain,
+        {conflict.domain for conflict in listing.rows},
     )
     values = {
         "domain": domain,
-        "found": found,
+        "found": listing,
         "state": state,
-        "only": only,
-        "denied": denied,
+        "only": conflict_id,
+        "denied": denials,
         "compare": compare,
         "comparisons": comparisons,
         "past": past,
     }
-    return View("conflicts", "Conflicts", values, (domain,))
+    return PageView("conflicts", "Conflicts", values, (domain,))
 
 
-async def _preview(client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
+async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
     request, conflict = outcome.request, outcome.reply.conflict
-    chosen = next(
-        each
-        for each in conflict.values
-        if each.controller == request.controller and request.sequence in (0, each.sequence)
+    selected_value = next(
+        side
+        for side in conflict.values
+        if side.controller == request.controller and request.sequence in (0, side.sequence)
     )
-    return {"conflict": conflict, "rows": compare(conflict), "chosen": chosen}
+    return {"conflict": conflict, "rows": compare(conflict), "chosen": selected_value}
 
 
-async def _notice(client: AsyncClient, outcome: Outcome) -> str:
+async def _build_restore_notice(client: AsyncClient, outcome: FormOutcome) -> str:
     kind, id_ = resource_parts(outcome.reply.conflict.resource)
-    return f"The conflict is settled: {kind} {id_} has the value of {outcome.request.controller}."
+    return (
+        f"The conflict is resolved: {kind} {id_} has the value from {outcome.request.controller}."
+    )
 
 
-async def _merge_notice(client: AsyncClient, outcome: Outcome) -> str:
+async def _build_merge_notice(client: AsyncClient, outcome: FormOutcome) -> str:
     kind, id_ = resource_parts(outcome.reply.conflict.resource)
     return f"The conflict is resolved: {kind} {id_} has the changes of all sides."
 
 
-_RESTORE = Action(
+_RESTORE = FormAction(
     "Restore this value",
-    "This value replaces all others, and the conflict is settled. Nodes get it like any other change.",
+    "Resolves the conflict by replacing all other values with this one. Nodes receive it like any "
+    "other change.",
     "set conflict {name}",
     (Field("winner", is_required=True), Field("sequence")),
-    preview=Panel("conflict-preview", _preview),
-    notice=_notice,
+    preview=Panel("conflict-preview", _load_preview),
+    notice=_build_restore_notice,
 )
 
 ACTIONS = {
-    "keep-both": Action(
+    "keep-both": FormAction(
         "Keep both",
-        "One value with the changes of all sides is written, and the conflict is resolved.",
+        "Resolves the conflict by merging the changes from all sides.",
         "set conflict {name} --keep-both",
         (),
         preview=Panel("conflict-merge-preview"),
-        notice=_merge_notice,
+        notice=_build_merge_notice,
     ),
     "restore-value": _RESTORE,
     "keep-value": _RESTORE._replace(
         title="Keep this value",
-        description="The other values are dropped, and the conflict is settled.",
+        description="Resolves the conflict by discarding the other values.",
     ),
 }

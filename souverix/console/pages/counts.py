@@ -8,8 +8,8 @@ from souverix.client import AsyncClient
 from souverix.console.lists import Columns
 from souverix.v1 import node_pb2
 
-#: The fields that are offered, with their labels. Any other field of filters can be typed in.
-FIELDS = {
+#: Labels of the suggested fields to group nodes by. Users can also enter any other filter field.
+GROUP_BY_FIELDS = {
     "mode": "connectivity",
     "domain": "domain",
     "version": "version",
@@ -21,7 +21,7 @@ FIELDS = {
     "tags": "tag",
 }
 
-#: The most that the API names. The nodes of all others are counted together.
+#: The API's limit on the number of groups. Nodes in further groups are counted together.
 MAX_GROUPS = 1000
 
 GROUP_COLUMNS: Columns = {
@@ -33,16 +33,24 @@ GROUP_COLUMNS: Columns = {
 
 
 async def count_nodes(
-    client: AsyncClient, domain: str, group_by: str, selected: str, past: Timestamp | None
+    client: AsyncClient, domain: str, group_by: str, node_filter: str, past: Timestamp | None
 ) -> node_pb2.CountNodesResponse | None:
-    """Counts the nodes that a filter selects in a domain and below. Returns None if no field is chosen."""
+    """Counts nodes by the value of a field. Returns None if `group_by` is empty.
+
+    Args:
+        client: The user's API client.
+        domain: The domain whose subtree is counted.
+        group_by: The field to group by.
+        node_filter: A filter expression, or empty for all nodes.
+        past: The point in time to query, or None for the current state.
+    """
     if not group_by:
         return None
     request = node_pb2.CountNodesRequest(
         group_by=group_by,
         domain=domain,
         include_subtree=True,
-        filter=selected,
+        filter=node_filter,
         max_groups=MAX_GROUPS,
         as_of_time=past,
     )

@@ -1,4 +1,4 @@
-"""The drift heat map: which share of each domain's nodes differs from the desired state, and in what."""
+"""The drift heat map, which shows the percentage of drifting nodes by domain and kind of drift."""
 
 from __future__ import annotations
 
@@ -9,23 +9,26 @@ from operator import attrgetter
 
 from souverix.client import AsyncClient
 from souverix.console.display import parse_time
-from souverix.console.lists import Columns, Listing, paged
+from souverix.console.lists import Columns, Listing, fetch_page
 from souverix.v1 import domain_pb2
 
-#: Domains on a page: as many as fit on a screen that is 900 pixels high.
+#: Domains per page, chosen to fit a 900-pixel-high screen.
 ROWS = 10
 
-#: The kinds of `DomainSummary.drift_kinds`, after that for any drift, with the filters that find their nodes.
+#: The node filter for each column: any drift, followed by the kinds in `DomainSummary.drift_kinds`.
 KINDS = {"any": "drift.state = DRIFTING"} | {
     kind: f"drift_kinds:{kind}" for kind in ("software", "configuration", "policy", "limits")
 }
 
-#: The percentages at which the shades begin.
-STEPS = (0, 2, 10, 25, 50, 75)
+#: The percentage at which each shade starts.
+SHADE_THRESHOLDS_PCT = (0, 2, 10, 25, 50, 75)
 
 
-def drifting(domain: domain_pb2.Domain, kind: str) -> int | None:
-    """Returns how many nodes have a kind of drift; None if no node can be compared, or the controller has no kinds."""
+def count_drifting(domain: domain_pb2.Domain, kind: str) -> int | None:
+    """Returns the number of nodes with one kind of drift.
+
+    Returns None if the drift of every node is unknown, or if the controller reports no breakdown by kind.
+    """
     drift, kinds = domain.summary.drift, domain.summary.drift_kinds.values
     if drift.node_count and drift.unknown_node_count == drift.node_count:
         return None
@@ -33,26 +36,26 @@ def drifting(domain: domain_pb2.Domain, kind: str) -> int | None:
         return drift.drifting_node_count
     if drift.drifting_node_count and not kinds:
         return None
-    return sum(each.node_count for each in kinds if each.value == kind)
+    return sum(entry.node_count for entry in kinds if entry.value == kind)
 
 
 def shade(part: int, whole: int) -> int:
-    """Returns the shade of a share above 0, from 1 to the number of `STEPS`."""
-    return bisect_right(STEPS, 100 * part / whole)
+    """Returns the shade for the non-zero fraction `part / whole`, from 1 to `len(SHADE_THRESHOLDS_PCT)`."""
+    return bisect_right(SHADE_THRESHOLDS_PCT, 100 * part / whole)
 
 
 _COLUMNS: Columns = {
     "Domain": attrgetter("id"),
     "Parent": attrgetter("parent"),
     "Nodes": attrgetter("summary.subtree_node_count"),
-    **{f"Drifting: {kind}": partial(drifting, kind=kind) for kind in KINDS},
+    **{f"Drifting: {kind}": partial(count_drifting, kind=kind) for kind in KINDS},
     "Drift unknown": attrgetter("summary.drift.unknown_node_count"),
     "As of": attrgetter("as_of_time"),
 }
 
 
 async def list_domains(client: AsyncClient, name: str, query: Mapping[str, str]) -> Listing:
-    """Returns a page of a domain and those below it. Most drift comes first."""
+    """Fetches one page of the domains in a subtree, with the most drift first."""
     request = domain_pb2.ListDomainsRequest(
         domain=name,
         include_subtree=query.get("below") != "directly",
@@ -60,10 +63,10 @@ async def list_domains(client: AsyncClient, name: str, query: Mapping[str, str])
         as_of_time=parse_time(query.get("at", "")),
         drifting_first=True,
     )
-    return await paged(client, request, query, _COLUMNS, size=ROWS)
+    return await fetch_page(client, request, query, _COLUMNS, size=ROWS)
 
 
 def as_tree(listing: Listing) -> list[domain_pb2.Domain]:
-    """Returns the domains with parents before their children; none unless they all fit on one page."""
-    is_whole = not listing.skipped and not listing.next_page
-    return sorted(listing.rows, key=lambda each: list(each.path)) if is_whole else []
+    """Returns the domains in tree order, or an empty list if they do not all fit on one page."""
+    is_complete = not listing.skipped and not listing.next_page
+    return sorted(listing.rows, key=lambda domain: list(domain.path)) if is_complete else []

@@ -1,4 +1,4 @@
-"""How far a domain was behind in the last hour, day, week or month."""
+"""Charts of a domain's sync lag and backlog over the last hour, day, week or month."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from markupsafe import Markup
 
 from souverix.client import AsyncClient
 from souverix.console.display import format_number
-from souverix.console.pages.charts import trend
+from souverix.console.pages.charts import draw_time_series
 from souverix.formatting import format_whole_duration
 from souverix.v1 import domain_pb2
 
 
-class Window(NamedTuple):
-    """A time to choose, and in how many parts it is shown."""
+class LagWindow(NamedTuple):
+    """A selectable time range, and the number of buckets that it is divided into."""
 
     length_s: int
     part_count: int
 
 
-#: By the word that the page shows. The parts are a minute, 15 minutes, 2 hours and 8 hours long.
+#: Time ranges by label. Their buckets are 1 minute, 15 minutes, 2 hours and 8 hours long.
 WINDOWS = {
-    "hour": Window(3600, 60),
-    "day": Window(86_400, 96),
-    "week": Window(7 * 86_400, 84),
-    "30 days": Window(30 * 86_400, 90),
+    "hour": LagWindow(3600, 60),
+    "day": LagWindow(86_400, 96),
+    "week": LagWindow(7 * 86_400, 84),
+    "30 days": LagWindow(30 * 86_400, 90),
 }
 
-#: Upper ends of the charts. The smallest one that fits is taken, so small values look small.
+#: Candidate maximums for the y-axis. The smallest that fits is used; the lower limit keeps small values looking small.
 LAG_SCALES_S = (
     60,
     300,
@@ -48,7 +48,7 @@ BACKLOG_SCALES = tuple(digit * 10**power for power in range(1, 9) for digit in (
 
 
 class LagPeriod(NamedTuple):
-    """A time in which the values stayed the same. None: not known."""
+    """A period with constant lag and backlog. A value is None if it was not measured."""
 
     begin: datetime
     end: datetime
@@ -57,68 +57,77 @@ class LagPeriod(NamedTuple):
 
 
 class LagView(NamedTuple):
-    """What the page shows."""
+    """The data and charts for the lag panel."""
 
     window: str
     periods: list[LagPeriod]
     behind: Markup
-    #: Empty if it is never known how many events wait.
+    #: The backlog chart, or empty if the backlog was never measured.
     waiting: Markup
-    #: What this domain seldom exceeds. Without values if too little was measured.
+    #: The baseline, which the domain rarely exceeds. Its fields are unset if there are too few samples.
     usual: domain_pb2.DomainLag
 
-    def is_unusual(self, now: domain_pb2.DomainLag) -> bool:
-        """Tells whether a present value is above what is usual."""
+    def is_unusual(self, current: domain_pb2.DomainLag) -> bool:
+        """Returns whether the current lag or backlog exceeds the baseline."""
         usual = self.usual
-        is_behind = usual.HasField("behind") and now.behind.seconds > usual.behind.seconds
-        is_counted = usual.HasField("waiting_events")
-        return is_behind or (is_counted and now.waiting_events > usual.waiting_events)
+        is_behind = usual.HasField("behind") and current.behind.seconds > usual.behind.seconds
+        has_backlog_baseline = usual.HasField("waiting_events")
+        return is_behind or (has_backlog_baseline and current.waiting_events > usual.waiting_events)
 
 
 async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
-    """Returns how far a domain was behind. Raises `ClientError`, and `ValueError` for an unknown window."""
+    """Fetches a domain's lag history and draws its charts.
+
+    Raises:
+        ClientError: If the RPC fails.
+        ValueError: If `window` is not in `WINDOWS`.
+    """
     if window not in WINDOWS:
-        raise ValueError(f"{window} is none of {', '.join(WINDOWS)}")
+        raise ValueError(f"invalid time window {window}; must be one of: {', '.join(WINDOWS)}")
     length_s, part_count = WINDOWS[window]
     end_s = int(datetime.now(UTC).timestamp())
-    begin_s = end_s - length_s + 60  # The present minute is a part of it.
+    start_s = end_s - length_s + 60  # The window includes the current minute.
     request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=part_count)
-    request.start_time.FromSeconds(begin_s)
+    request.start_time.FromSeconds(start_s)
     reply = await client.call(request)
-    found = list(periods(reply, begin_s, end_s))
+    lag_periods = list(iter_periods(reply, start_s, end_s))
     usual = reply.usual
-    behind = trend(
-        [(each.begin, each.end, each.behind_s) for each in found],
+    lag_chart = draw_time_series(
+        [(period.begin, period.end, period.behind_s) for period in lag_periods],
         LAG_SCALES_S,
         format_whole_duration,
         usual.behind.seconds,
     )
-    waiting = Markup()
-    if any(each.waiting_events is not None for each in found):
-        counted = [(each.begin, each.end, each.waiting_events) for each in found]
-        waiting = trend(counted, BACKLOG_SCALES, format_number, usual.waiting_events)
-    return LagView(window, found, behind, waiting, usual)
+    backlog_chart = Markup()
+    if any(period.waiting_events is not None for period in lag_periods):
+        backlog_points = [
+            (period.begin, period.end, period.waiting_events) for period in lag_periods
+        ]
+        backlog_chart = draw_time_series(
+            backlog_points, BACKLOG_SCALES, format_number, usual.waiting_events
+        )
+    return LagView(window, lag_periods, lag_chart, backlog_chart, usual)
 
 
-def periods(
-    reply: domain_pb2.GetDomainLagResponse, begin_s: int, end_s: int
+def iter_periods(
+    reply: domain_pb2.GetDomainLagResponse, start_s: int, end_s: int
 ) -> Iterator[LagPeriod]:
-    """Yields the whole time in order. What was not measured is a period without values."""
-    part_s = reply.interval.seconds
+    """Yields consecutive periods from `start_s` to `end_s`. Gaps in the data become periods without values."""
+    bucket_s = reply.interval.seconds
     points = {point.start_time.seconds: point for point in reply.points}
-    parts = list(range(-(-begin_s // part_s) * part_s, end_s, part_s))
-    if parts[-1] not in points:
-        parts.pop()  # It has just begun.
+    buckets = list(range(-(-start_s // bucket_s) * bucket_s, end_s, bucket_s))
+    if buckets[-1] not in points:
+        buckets.pop()  # The latest bucket has only just started.
 
-    def values(at_s: int) -> tuple[int | None, int | None]:
+    def values_at(at_s: int) -> tuple[int | None, int | None]:
         point = points.get(at_s)
         if point is None:
             return None, None
-        is_counted = point.HasField("waiting_events")
-        return point.behind.seconds, point.waiting_events if is_counted else None
+        has_backlog = point.HasField("waiting_events")
+        return point.behind.seconds, point.waiting_events if has_backlog else None
 
-    for (behind_s, waiting_events), same in groupby(parts, values):
-        begins = list(same)
-        times = begins[0], min(begins[-1] + part_s, end_s)
-        begin, end = (datetime.fromtimestamp(at, UTC) for at in times)
-        yield LagPeriod(begin, end, behind_s, waiting_events)
+    for (behind_s, waiting_events), equal_buckets in groupby(buckets, values_at):
+        starts = list(equal_buckets)
+        times = starts[0], min(starts[-1] + bucket_s, end_s)
+        start, end = (datetime.fromtimestamp(at, UTC) for at in times)
+        yield LagPeriod(start, end, behind_s, waiting_events)

@@ -1,7 +1,7 @@
-"""Follows a log of a node.
+"""The page that follows a node's log.
 
-The console holds the tunnel and the end of the log, and the page shows them like any other live content. So a log
-needs no connection of its own in the browser, and no script. All windows of a person share one tunnel.
+The console keeps the tunnel open and buffers the log's tail, which the page polls like any other live content. The
+browser therefore needs no streaming connection or extra script. All of a user's tabs for a log share one tunnel.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from souverix.cli.output.output import escape_unprintable
 from souverix.client import AsyncClient, BadInput, ClientError
-from souverix.console.forms.action import denial_reason
-from souverix.console.view import View
+from souverix.console.forms.action import get_denial_reason
+from souverix.console.view import PageView
 from souverix.formatting import format_size
 from souverix.tasks import first_done, spawn
 from souverix.tunnels.endpoint import Endpoint, Local
@@ -22,27 +22,27 @@ from souverix.tunnels.frames import TunnelError
 from souverix.v1 import node_pb2
 from souverix.v1.tunnel_pb2 import LogQuery, ReadLogsRequest, TunnelFrame
 
-#: Lines before the end at which a log begins.
+#: Number of existing lines to request when a log is opened.
 TAIL_LINES = 200
 
-#: The end of a log that is kept. The page is sent again whenever it changes.
+#: Size of the buffered tail. It is small because the whole page is resent on every change.
 MAX_SHOWN_BYTES = 64 * 1024
 
-#: Most bytes through one tunnel, so that a forgotten window does not use up the volume of a thin link.
+#: Maximum bytes read per tunnel, so that a forgotten tab cannot exhaust the data allowance of a metered link.
 MAX_READ_BYTES = 16 * 1024 * 1024
 
-#: Logs that one person follows at once: half of the tunnels that a node takes.
+#: Maximum number of logs that a user can follow concurrently. This is half of a node's tunnel limit.
 MAX_LOGS = 8
 
-#: A log that no page has shown for this time is closed. An open page asks about once a second.
+#: A log is closed if no page has polled it for this long. An open page polls about once a second.
 IDLE_S = 10.0
 
-#: Longest wait of a new page for the first lines. A log can be empty.
+#: How long the initial page load waits for the first lines, which never arrive if the log is empty.
 FIRST_LINES_S = 2.0
 
 
-class _Tunnel:
-    """The frames of one call of `ReadLogs`."""
+class _LogTunnel:
+    """Sends and receives tunnel frames over a `ReadLogs` stream."""
 
     def __init__(self, client: AsyncClient, first: ReadLogsRequest) -> None:
         self._first = first
@@ -53,12 +53,13 @@ class _Tunnel:
 
     async def run(self, local: Local) -> None:
         try:
-            # Nothing is sent before the node has answered: until then, the replica can change.
+            # Send no frames until the node responds, because the client may still fail over to another replica.
             self._unread.append(await self.receive())
             self.is_open = True
             await Endpoint(self, local).run()
         finally:
-            self._outgoing.put_nowait(None)  # gRPC goes on waiting for requests after a refusal.
+            # Otherwise, gRPC keeps waiting for requests after the RPC is rejected.
+            self._outgoing.put_nowait(None)
             await self._replies.aclose()
 
     async def receive(self) -> TunnelFrame:
@@ -66,14 +67,14 @@ class _Tunnel:
             return self._unread.pop()
         reply = await anext(self._replies, None)
         if reply is None:
-            raise TunnelError("the node has closed the log")
+            raise TunnelError("the node closed the log stream")
         return reply.frame
 
     async def send(self, frame: TunnelFrame) -> None:
         self._outgoing.put_nowait(frame)
 
     async def _requests(self) -> AsyncIterator[ReadLogsRequest]:
-        """Each replica that is tried gets its own queue, so that an earlier call takes no frames."""
+        """Yields one attempt's requests. Each attempt has its own queue, so an abandoned RPC cannot consume frames."""
         self._outgoing.put_nowait(None)
         outgoing = self._outgoing = asyncio.Queue()
         yield self._first
@@ -82,20 +83,20 @@ class _Tunnel:
 
 
 class FollowedLog:
-    """The end of one log, for as long as a page shows it."""
+    """Follows a log and buffers its tail for as long as a page polls it."""
 
     def __init__(self, client: AsyncClient, node: str, name: str) -> None:
         self.id = secrets.token_hex(4)
-        #: Why no more lines come. Empty while they do.
+        #: Why the log stream ended, or empty while it is open.
         self.end_reason = ""
         self._end, self._read_bytes = b"", 0
         self._shown, self._answered = asyncio.Event(), asyncio.Event()
         query = LogQuery(component=name, follow=True, tail_lines=TAIL_LINES)
-        self.tunnel = _Tunnel(client, ReadLogsRequest(node=node, logs=query))
+        self.tunnel = _LogTunnel(client, ReadLogsRequest(node=node, logs=query))
         self.task = spawn(first_done(self._read(), self._until_idle()), on_failure=None)
 
     async def text(self) -> str:
-        """Returns the last lines, with control characters escaped, and keeps the log open."""
+        """Returns the buffered lines with control characters escaped, and resets the idle timeout."""
         self._shown.set()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._answered.wait(), FIRST_LINES_S)
@@ -108,13 +109,13 @@ class FollowedLog:
     async def _read(self) -> None:
         try:
             await self.tunnel.run(Local(lambda: asyncio.sleep(0, b""), self._append))
-            self.end_reason = "the node has closed the log"
+            self.end_reason = "the node closed the log stream"
         except ClientError as error:
             self.end_reason = error.message
         except TunnelError as error:
             self.end_reason = str(error)
         self._answered.set()
-        # The page goes on showing why. Each new attempt would be an entry in the audit log.
+        # Keep showing the error instead of retrying, because every attempt adds an audit log entry.
         await asyncio.Event().wait()
 
     async def _append(self, data: bytes) -> None:
@@ -122,7 +123,7 @@ class FollowedLog:
         self._read_bytes += len(data)
         self._answered.set()
         if self._read_bytes > MAX_READ_BYTES:
-            raise TunnelError(f"a page reads at most {format_size(MAX_READ_BYTES)} at a time")
+            raise TunnelError(f"reached the read limit of {format_size(MAX_READ_BYTES)}")
 
     async def _until_idle(self) -> None:
         with suppress(TimeoutError):
@@ -131,32 +132,36 @@ class FollowedLog:
                 await asyncio.wait_for(self._shown.wait(), IDLE_S)
 
 
-#: By the person's client, the node, and the name of the log. A sign-out closes the client, and so its tunnels.
-_followed: dict[tuple[AsyncClient, str, str], FollowedLog] = {}
+#: Open logs by user client, node ID and log name. Signing out closes the client, which also closes its tunnels.
+_open_logs: dict[tuple[AsyncClient, str, str], FollowedLog] = {}
 
 
-async def show_log(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
-    """Shows the end of a log. The parameter `after` names an ended log, which is then opened again."""
+async def show_log(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> PageView:
+    """Shows a log's tail. If the `after` parameter is the ID of the current log stream, the stream is reopened."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
     name = query.get("log", "").strip()
-    is_denied = await denial_reason(client, "TunnelService/ReadLogs", node.domain)
-    log = None if is_denied else _follow(client, node.id, name, query.get("after", ""))
+    is_denied = await get_denial_reason(client, "TunnelService/ReadLogs", node.domain)
+    log = None if is_denied else _get_or_open_log(client, node.id, name, query.get("after", ""))
     values = {"node": node, "name": name, "log": log, "text": await log.text() if log else ""}
-    return View("logs", f"Logs of {node.id}", values, (node.domain,))
+    return PageView("logs", f"Logs for {node.id}", values, (node.domain,))
 
 
-def _follow(client: AsyncClient, node: str, name: str, after: str) -> FollowedLog:
-    """Returns a person's log, and opens it if necessary. Raises `BadInput` if there are too many."""
+def _get_or_open_log(client: AsyncClient, node: str, name: str, after: str) -> FollowedLog:
+    """Returns the user's stream for a log, opening it if necessary. Raises `BadInput` if `MAX_LOGS` are
+    already open.
+    """
     key = (client, node, name)
-    if earlier := _followed.get(key):
-        if earlier.id != after:
-            return earlier
-        earlier.task.cancel()
-    elif sum(each[0] is client for each in _followed) >= MAX_LOGS:
+    if existing_log := _open_logs.get(key):
+        if existing_log.id != after:
+            return existing_log
+        existing_log.task.cancel()
+    elif sum(log_key[0] is client for log_key in _open_logs) >= MAX_LOGS:
         raise BadInput(
-            f"you already follow {MAX_LOGS} logs",
-            f"close one of them, and load this page again after {IDLE_S:g} seconds",
+            f"too many open logs (limit {MAX_LOGS})",
+            f"close one, wait {IDLE_S:g} seconds, and reload this page",
         )
-    log = _followed[key] = FollowedLog(client, node, name)
-    log.task.add_done_callback(lambda _: _followed.get(key) is log and _followed.pop(key))
+    log = _open_logs[key] = FollowedLog(client, node, name)
+    log.task.add_done_callback(lambda _: _open_logs.get(key) is log and _open_logs.pop(key))
     return log

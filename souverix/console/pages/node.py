@@ -1,4 +1,4 @@
-"""One node in full: what it should be, what it is, what happened to it, and what can be done."""
+"""The node page: desired and actual state, history, and available actions."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.rollouts import is_job
 from souverix.client.software import brought_by, software_of
-from souverix.console.display import label, parse_time
-from souverix.console.forms.action import Offer, denial_reason
+from souverix.console.display import enum_label, parse_time
+from souverix.console.forms.action import ActionButton, get_denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
-from souverix.console.lists import Columns, paged
+from souverix.console.lists import Columns, fetch_page
 from souverix.console.pages.comparison import compare
-from souverix.console.pages.nodes import quoted
-from souverix.console.pages.rollouts import rollouts_of
-from souverix.console.pages.time_bars import SPANS, Axis, Change
-from souverix.console.view import View
+from souverix.console.pages.nodes import quote_filter_value
+from souverix.console.pages.rollouts import fetch_rollouts
+from souverix.console.pages.time_bars import SPANS, StateChange, TimeAxis
+from souverix.console.view import PageView
 from souverix.formatting import counted
 from souverix.v1 import (
     aspect_names,
@@ -37,16 +37,16 @@ from souverix.v1 import (
     rollout_pb2,
 )
 
-#: Entries of each list on the page.
+#: Maximum number of entries in each list on the page.
 MAX_EVENTS = 20
 
-#: Changes in the bar of connectivity. An open page reads them from the log each second.
+#: Maximum number of changes in the connectivity timeline. A live page reads them from the event log every second.
 MAX_MODE_CHANGES = 100
 
-#: Most rollouts that are looked through. Those that are not finished come first.
+#: Maximum number of rollouts to search. Active rollouts are listed first.
 MAX_ROLLOUTS = 1000
 
-#: What people, policies and controllers changed. Connectivity, lifecycle and the node's own events are shown apart.
+#: Aspects that users, policies and controllers write. Connectivity, lifecycle and node events have their own panels.
 DECLARED_ASPECTS = (
     aspect_names.EXISTENCE,
     aspect_names.PLACEMENT,
@@ -58,106 +58,130 @@ DECLARED_ASPECTS = (
 )
 
 
-#: Names of what an event is about, if its aspect says it badly.
-_SUBJECTS = {
+#: Display labels for aspects whose names are unclear to users.
+_ASPECT_LABELS = {
     aspect_names.NODE_SPEC: "description",
-    aspect_names.RECONNECT_INCIDENT: "problem with its agent",
+    aspect_names.RECONNECT_INCIDENT: "agent problem",
 }
 
 
-class Present(NamedTuple):
-    """What is only known of the present."""
+class LiveNodeDetails(NamedTuple):
+    """Node details that are not available in a point-in-time view."""
 
-    offers: list[Offer]
+    offers: list[ActionButton]
     commands: list[command_pb2.Command]
-    #: Its return after an absence, with a backlog.
+    #: The progress of replaying the node's backlog after a reconnect, if any.
     replay: reconnect_pb2.Reconnect | None
-    #: Those of its domain and above, by their names. Of those above, it is the share of its domain.
+    #: The rollouts of the node's domain and its ancestors, by name. An ancestor's rollout is limited to this domain's
+    #: share.
     rollouts: dict[str, rollout_pb2.Rollout]
 
 
-async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
-    """Shows one node, now or in the past."""
+async def show_node(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> PageView:
+    """Shows a node's current state, or its state at the time given by `at`."""
     name, past = f"nodes/{path['node']}", parse_time(query.get("at", ""))
-    (node, present), declared, stages, links, local_events = await asyncio.gather(
-        _node(client, name, past),
-        _events(client, name, DECLARED_ASPECTS, past),
-        _events(client, name, (aspect_names.LIFECYCLE,), past),
-        _events(client, name, (aspect_names.LINK_STATE,), past, MAX_MODE_CHANGES),
-        _events(client, name, (aspect_names.LOCAL_EVENT,), past),
+    (
+        (node, live_details),
+        change_events,
+        lifecycle_events,
+        link_events,
+        local_events,
+    ) = await asyncio.gather(
+        _load_node(client, name, past),
+        _list_events(client, name, DECLARED_ASPECTS, past),
+        _list_events(client, name, (aspect_names.LIFECYCLE,), past),
+        _list_events(client, name, (aspect_names.LINK_STATE,), past, MAX_MODE_CHANGES),
+        _list_events(client, name, (aspect_names.LOCAL_EVENT,), past),
     )
-    writers = (each.principal for each in declared if each.aspect == aspect_names.DESIRED_STATE)
+    authors = (
+        event.principal for event in change_events if event.aspect == aspect_names.DESIRED_STATE
+    )
     values = {
         "node": node,
-        "present": present,
+        "present": live_details,
         "compared": compare(node),
         "installed": software_of(node),
-        "writer": next(writers, ""),
-        "steps": [(each, brought_by(each)) for each in node.steps],
-        "events": [event_row(event) for event in declared],
-        "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
-        "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
-        **_over_time(node, links, stages, query.get("span", ""), past),
-        "quoted": quoted,
+        "writer": next(authors, ""),
+        "steps": [(step, brought_by(step)) for step in node.steps],
+        "events": [event_row(event) for event in change_events],
+        "stages": [
+            (event, _parse_document(event, lifecycle_pb2.LifecycleState()))
+            for event in lifecycle_events
+        ],
+        "local_events": [
+            _parse_document(event, observation_pb2.LocalEvent()) for event in local_events
+        ],
+        **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), past),
+        "quoted": quote_filter_value,
         "counted": counted,
         "past": past,
     }
-    return View("node", node.id, values, (node.domain,))
+    return PageView("node", node.id, values, (node.domain,))
 
 
-async def _node(
+async def _load_node(
     client: AsyncClient, name: str, past: Timestamp | None
-) -> tuple[node_pb2.Node, Present | None]:
-    found = await client.call(node_pb2.GetNodeRequest(name=name, as_of_time=past))
+) -> tuple[node_pb2.Node, LiveNodeDetails | None]:
+    reply = await client.call(node_pb2.GetNodeRequest(name=name, as_of_time=past))
     if past:
-        return found.node, None
-    node = found.node
-    # The role that changes the lifecycle of nodes can also send them commands.
+        return reply.node, None
+    node = reply.node
+    # One check is enough, because the role that allows lifecycle transitions also allows commands.
     disabled_reason, commands, replays, rollouts = await asyncio.gather(
-        denial_reason(client, "NodeService/TransitionNode", node.domain),
+        get_denial_reason(client, "NodeService/TransitionNode", node.domain),
         client.call(
             command_pb2.ListCommandsRequest(domain=node.domain, node=node.id, page_size=MAX_EVENTS)
         ),
         client.call(node_pb2.ListReconnectsRequest(domain=node.domain, node=node.id)),
-        _rollouts(client, node),
+        _load_rollouts(client, node),
     )
     replay = next(iter(replays.reconnects), None)
-    return node, Present(_offers(found, disabled_reason), list(commands.commands), replay, rollouts)
+    return node, LiveNodeDetails(
+        _action_buttons(reply, disabled_reason), list(commands.commands), replay, rollouts
+    )
 
 
-async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> dict[str, rollout_pb2.Rollout]:
-    listed, placed = await asyncio.gather(
-        rollouts_of(client, node.domain, MAX_ROLLOUTS),
+async def _load_rollouts(
+    client: AsyncClient, node: node_pb2.Node
+) -> dict[str, rollout_pb2.Rollout]:
+    rollouts_reply, domain_reply = await asyncio.gather(
+        fetch_rollouts(client, node.domain, MAX_ROLLOUTS),
         client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
     )
-    above = {domain for each in placed.domains for domain in each.path}
+    domain_path = {domain for node_domain in domain_reply.domains for domain in node_domain.path}
     return {
-        f"domains/{each.domain}/{'jobs' if is_job(each) else 'policies'}/{each.id}": each
-        for each in (listed.rollouts if listed else ())
-        if each.domain in above
+        f"domains/{rollout.domain}/{'jobs' if is_job(rollout) else 'policies'}/{rollout.id}": rollout
+        for rollout in (rollouts_reply.rollouts if rollouts_reply else ())
+        if rollout.domain in domain_path
     }
 
 
-def _offers(found: node_pb2.GetNodeResponse, disabled_reason: str) -> list[Offer]:
-    """Returns the actions on a node. `disabled_reason` is why the person may do none of them, or empty."""
-    phase = f"not while it is {label(found.node.lifecycle, 'phase') or 'new'}"
-    offers = [Offer(action, disabled_reason) for action in COMMANDS]
+def _action_buttons(reply: node_pb2.GetNodeResponse, disabled_reason: str) -> list[ActionButton]:
+    """Returns a node's action buttons. A non-empty `disabled_reason` disables all of them."""
+    phase_reason = (
+        f"unavailable while the node is {enum_label(reply.node.lifecycle, 'phase') or 'new'}"
+    )
+    buttons = [ActionButton(action, disabled_reason) for action in COMMANDS]
     for action in TRANSITIONS:
         constant = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
         transition = lifecycle_pb2.LifecycleTransition.Value(constant)
-        is_allowed = transition in found.allowed_transitions
-        offers.append(Offer(action, disabled_reason or ("" if is_allowed else phase)))
-    return offers
+        is_allowed = transition in reply.allowed_transitions
+        buttons.append(
+            ActionButton(action, disabled_reason or ("" if is_allowed else phase_reason))
+        )
+    return buttons
 
 
-async def _events(
+async def _list_events(
     client: AsyncClient,
     name: str,
     aspects: Iterable[str],
     past: Timestamp | None,
     limit: int = MAX_EVENTS,
 ) -> list[history_pb2.NodeEvent]:
-    """Returns the newest events of a node, as known now or in the past."""
+    """Fetches a node's latest events for the given aspects, up to the time `past` if it is set."""
     request = node_pb2.ListNodeEventsRequest(
         name=name, aspects=aspects, end_time=past, page_size=limit
     )
@@ -166,24 +190,24 @@ async def _events(
 
 async def list_history(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Lists all events of which the node's page shows the newest."""
+) -> PageView:
+    """Lists a node's full event history."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
     aspects = (aspect_names.LIFECYCLE, aspect_names.LINK_STATE, aspect_names.LOCAL_EVENT)
     request = node_pb2.ListNodeEventsRequest(name=node.name, aspects=(*DECLARED_ASPECTS, *aspects))
     columns: Columns = {
-        "When": lambda event: event.write_time,
-        "What": lambda event: event_row(event)["text"],
-        "Who": lambda event: event.principal,
+        "Time": lambda event: event.write_time,
+        "Event": lambda event: event_row(event)["text"],
+        "Principal": lambda event: event.principal,
     }
-    values = {"node": node, "events": await paged(client, request, query, columns)}
-    return View("node-history", f"History of {node.id}", values, (node.domain,))
+    values = {"node": node, "events": await fetch_page(client, request, query, columns)}
+    return PageView("node-history", f"History of {node.id}", values, (node.domain,))
 
 
 async def explain_value(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the signed events behind one value of a node."""
+) -> PageView:
+    """Shows the signed events that determine the value of a node field."""
     reply = await client.call(
         node_pb2.ExplainNodeRequest(name=f"nodes/{path['node']}", field=query.get("field", "mode"))
     )
@@ -191,51 +215,63 @@ async def explain_value(
         "node": path["node"],
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
-        "chain": [(label(each, "role"), event_row(each.event), each.note) for each in reply.chain],
+        "chain": [
+            (enum_label(link, "role"), event_row(link.event), link.note) for link in reply.chain
+        ],
     }
-    return View("why", "Why", values)
+    return PageView("why", "Value origin", values)
 
 
-def _over_time(
+def _build_timelines(
     node: node_pb2.Node,
-    links: Iterable[history_pb2.NodeEvent],
-    stages: Iterable[history_pb2.NodeEvent],
+    link_events: Iterable[history_pb2.NodeEvent],
+    lifecycle_events: Iterable[history_pb2.NodeEvent],
     span: str,
     past: Timestamp | None,
 ) -> dict[str, Any]:
-    """Returns the bars of connectivity and lifecycle. Both are unknown since the node's controller is unreachable."""
-    cut_s = node.connectivity.unreachable_since_time.seconds
+    """Builds the connectivity and lifecycle timelines. Both show "unknown" while the node's controller is
+    unreachable.
+    """
+    unreachable_since_s = node.connectivity.unreachable_since_time.seconds
 
-    def changes(events: Iterable[history_pb2.NodeEvent], kind: Any, field: str) -> list[Change]:
-        known = [(each.write_time.seconds, label(_content(each, kind()), field)) for each in events]
-        return [*([(cut_s, "unknown")] if cut_s else []), *known]
+    def list_changes(
+        events: Iterable[history_pb2.NodeEvent], kind: Any, field: str
+    ) -> list[StateChange]:
+        recorded_changes = [
+            (event.write_time.seconds, enum_label(_parse_document(event, kind()), field))
+            for event in events
+        ]
+        return [
+            *([(unreachable_since_s, "unknown")] if unreachable_since_s else []),
+            *recorded_changes,
+        ]
 
-    modes = changes(links, connectivity_pb2.LinkState, "mode")
-    phases = changes(stages, lifecycle_pb2.LifecycleState, "phase")
+    modes = list_changes(link_events, connectivity_pb2.LinkState, "mode")
+    phases = list_changes(lifecycle_events, lifecycle_pb2.LifecycleState, "phase")
     now_s = past.seconds if past else time.time()
-    axis = Axis.of(span, modes[-1][0] if modes else now_s, now_s)
+    axis = TimeAxis.of(span, modes[-1][0] if modes else now_s, now_s)
     bars = {"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)}
     return {"axis": axis, "bars": bars, "spans": SPANS}
 
 
-def _content(event: history_pb2.NodeEvent, message: Any) -> Any:
-    """Returns the content of an event, in a message of its type."""
+def _parse_document(event: history_pb2.NodeEvent, message: Any) -> Any:
+    """Parses an event's document into `message`, and returns the message."""
     return ParseDict(MessageToDict(event.document), message, ignore_unknown_fields=True)
 
 
 def event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
-    """Returns what a row about an event shows."""
+    """Returns the template values for an event's table row."""
     content = MessageToDict(event.document)
-    return {"event": event, "text": _summary(event.aspect, content)}
+    return {"event": event, "text": _summarize_event(event.aspect, content)}
 
 
-def _summary(aspect: str, content: Mapping[str, Any]) -> str:
+def _summarize_event(aspect: str, content: Mapping[str, Any]) -> str:
     """Summarises an event in a few words."""
     match aspect:
         case aspect_names.EXISTENCE:
-            return "it was registered" if content.get("exists") else "it was deleted"
+            return "node registered" if content.get("exists") else "node deleted"
         case aspect_names.PLACEMENT:
-            return f"it came to {content.get('domain', 'another domain')}"
+            return f"placed in {content.get('domain', 'another domain')}"
         case aspect_names.LIFECYCLE | aspect_names.LINK_STATE:
             name = "phase" if aspect == aspect_names.LIFECYCLE else "mode"
             constant = str(content.get(name, "")).rpartition(f"{name.upper()}_")[2]
@@ -245,17 +281,17 @@ def _summary(aspect: str, content: Mapping[str, Any]) -> str:
             parts = (content.get(name, "") for name in ("program", "type", "text"))
             return " ".join(filter(None, parts))
         case _ if aspect in UNKNOWN_ASPECTS:
-            return "unknown: only a later release can read it"
+            return "unknown event type (written by a newer release)"
     details = ", ".join(
         _format_field(name, value) for name, value in sorted(content.items()) if "hash" not in name
     )
-    return f"{_SUBJECTS.get(aspect, aspect.replace('_', ' '))}: {details}"
+    return f"{_ASPECT_LABELS.get(aspect, aspect.replace('_', ' '))}: {details}"
 
 
 def _format_field(name: str, value: object) -> str:
-    """Formats a field of an event. Of nested values, only the name."""
+    """Formats an event field as its name and value. Non-string values are omitted."""
     field_name = name.replace("_", " ")
     if not isinstance(value, str):
         return field_name
-    constant = value.isupper() and "_" in value
-    return f"{field_name} {value.rpartition('_')[2].lower() if constant else value}"
+    is_enum_name = value.isupper() and "_" in value
+    return f"{field_name} {value.rpartition('_')[2].lower() if is_enum_name else value}"

@@ -1,4 +1,4 @@
-"""Lists of nodes, and what can be done with all nodes of a list."""
+"""The node list, with grouped counts and bulk actions."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ from typing import Any
 
 from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.client.software import format_versions, reported_versions
-from souverix.console.display import label, parse_time
-from souverix.console.forms.action import Offer, denial_reason
+from souverix.console.display import enum_label, parse_time
+from souverix.console.forms.action import ActionButton, get_denial_reason
 from souverix.console.forms.node_actions import COMMANDS, TRANSITIONS
-from souverix.console.lists import EXPORT_PAGE_SIZE, Columns, Listing, paged, sliced
-from souverix.console.pages.counts import FIELDS, GROUP_COLUMNS, count_nodes
-from souverix.console.view import View
+from souverix.console.lists import EXPORT_PAGE_SIZE, Columns, Listing, fetch_page, paginate
+from souverix.console.pages.counts import GROUP_BY_FIELDS, GROUP_COLUMNS, count_nodes
+from souverix.console.view import PageView
 from souverix.v1 import node_pb2
 
 COLUMNS: Columns = {
     "Node": lambda node: node.id,
     "Domain": lambda node: node.domain,
-    "Connectivity": lambda node: label(node.connectivity.link, "mode") or "unknown",
-    "Phase": lambda node: label(node.lifecycle, "phase"),
+    "Connectivity": lambda node: enum_label(node.connectivity.link, "mode") or "unknown",
+    "Phase": lambda node: enum_label(node.lifecycle, "phase"),
     "Version": lambda node: format_versions(reported_versions(node.actual_state)),
-    "Last reported health": lambda node: label(node.actual_state.runtime, "health") or "unknown",
-    "Drift": lambda node: label(node.drift, "state") or "unknown",
+    "Last reported health": lambda node: (
+        enum_label(node.actual_state.runtime, "health") or "unknown"
+    ),
+    "Drift": lambda node: enum_label(node.drift, "state") or "unknown",
     "As of": lambda node: node.drift.last_sync_time,
     "Labels": lambda node: ", ".join(map("=".join, sorted(node.spec.labels.items()))),
     "Tags": lambda node: ", ".join(node.spec.tags),
@@ -33,60 +35,71 @@ COLUMNS: Columns = {
 
 async def list_nodes(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows a page of the nodes of a domain and below, as a filter of the API."""
+) -> PageView:
+    """Lists the nodes in a domain's subtree that match the `filter` parameter."""
     name, past = path["domain"], parse_time(query.get("at", ""))
-    selected, group_by = query.get("filter", ""), query.get("by", "")
-    disabled_reason, cannot_add = await asyncio.gather(
-        denial_reason(client, "NodeService/TransitionNode", name),
-        denial_reason(client, "EnrollmentService/CreateJoinToken", name),
+    node_filter, group_by = query.get("filter", ""), query.get("by", "")
+    disabled_reason, add_denial = await asyncio.gather(
+        get_denial_reason(client, "NodeService/TransitionNode", name),
+        get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
     )
     values: dict[str, Any] = {
         "domain": name,
-        "filter": selected,
+        "filter": node_filter,
         "by": group_by,
-        "fields": FIELDS,
+        "fields": GROUP_BY_FIELDS,
         "past": past,
-        "offers": [Offer(action, disabled_reason) for action in (*COMMANDS, *TRANSITIONS)],
-        "may_add": not cannot_add,
+        "offers": [ActionButton(action, disabled_reason) for action in (*COMMANDS, *TRANSITIONS)],
+        "may_add": not add_denial,
         "nodes": None,
         "node_counts": None,
         "error": "",
     }
     try:
-        values["nodes"] = await page_of_nodes(client, name, selected, query)
-        if counts := await count_nodes(client, name, group_by, selected, past):
-            groups = sliced(counts.groups, query, GROUP_COLUMNS, key="groups")
+        values["nodes"] = await fetch_node_page(client, name, node_filter, query)
+        if counts := await count_nodes(client, name, group_by, node_filter, past):
+            groups = paginate(counts.groups, query, GROUP_COLUMNS, key="groups")
             values |= {"node_counts": counts, "groups": groups}
-    except Refused as refused:
-        if refused.code is not StatusCode.INVALID_ARGUMENT:
+    except Refused as error:
+        if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
-        values["error"] = refused.message
-    return View("nodes", "Nodes", values, (name,))
+        values["error"] = error.message
+    return PageView("nodes", "Nodes", values, (name,))
 
 
-async def page_of_nodes(
-    client: AsyncClient, domain: str, selected: str, query: Mapping[str, str], key: str = "page"
+async def fetch_node_page(
+    client: AsyncClient, domain: str, node_filter: str, query: Mapping[str, str], key: str = "page"
 ) -> Listing:
-    """Returns a page in the order that `query` names, or else with the worst nodes first. Raises `ClientError`."""
+    """Fetches one page of nodes, by default with the most urgent first.
 
-    async def by(order: str) -> Listing:
+    Args:
+        client: The user's API client.
+        domain: The domain whose subtree is listed.
+        node_filter: A filter expression, or empty for all nodes.
+        query: The URL's query parameters, including the sort order and the point in time.
+        key: The query parameter that selects the page.
+
+    Raises:
+        ClientError: If the RPC fails, for example because the filter is invalid.
+    """
+
+    async def fetch_ordered(order: str) -> Listing:
         request = node_pb2.ListNodesRequest(
             domain=domain,
             include_subtree=True,
-            filter=selected,
+            filter=node_filter,
             order_by=order,
             view=node_pb2.NODE_VIEW_FULL,
             as_of_time=parse_time(query.get("at", "")),
         )
-        return await paged(client, request, query, COLUMNS, key=key)
+        return await fetch_page(client, request, query, COLUMNS, key=key)
 
-    # Between the parts of an export, a node that gets worse would move to those already read. Its id never moves.
-    if query.get("export") and ((by_id := await by("")).total or 0) > EXPORT_PAGE_SIZE:
+    # Order multi-page exports by ID. In any other order, a node could move to an already exported page and be skipped.
+    if query.get("export") and ((by_id := await fetch_ordered("")).total or 0) > EXPORT_PAGE_SIZE:
         return by_id
-    return await by(query.get("order") or "urgency desc")
+    return await fetch_ordered(query.get("order") or "urgency desc")
 
 
-def quoted(text: str) -> str:
-    """Returns a text as a value in a filter."""
+def quote_filter_value(text: str) -> str:
+    """Quotes a string for use in a filter expression."""
     return json.dumps(text, ensure_ascii=False)

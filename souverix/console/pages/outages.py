@@ -1,4 +1,4 @@
-"""The times in which a domain was apart from its parent, and what both sides decided alone during one."""
+"""The outages page: when a domain was disconnected from its parent, and what each side changed in the meantime."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Mapping
 
 from souverix.client import AsyncClient
-from souverix.console.forms.action import denial_reason
-from souverix.console.lists import Columns, paged, sliced
+from souverix.console.forms.action import get_denial_reason
+from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.pages import audit
-from souverix.console.view import View
+from souverix.console.view import PageView
 from souverix.v1 import domain_pb2, outage_pb2
 
 COLUMNS: Columns = {
@@ -23,40 +23,46 @@ COLUMNS: Columns = {
 SITE_COLUMNS: Columns = {
     "Domain": lambda domain: domain.id,
     "Parent": lambda domain: domain.authority.record.parent,
-    "Not heard since": lambda domain: domain.unreachable_since_time,
+    "Unreachable since": lambda domain: domain.unreachable_since_time,
 }
 
 
 async def show_outages(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the report of the last outage that began `by` a second since the epoch, and leads to all others."""
-    domain, by = path["domain"], query.get("by", "")
+) -> PageView:
+    """Lists a domain's outages, and reports on the latest one that started by the Unix time in the `started_by` parameter."""
+    domain, started_by = path["domain"], query.get("by", "")
     name = f"domains/{domain}"
-    outages, below, denied = await asyncio.gather(
-        paged(client, outage_pb2.ListOutagesRequest(name=name), query, COLUMNS, key="outages"),
+    outages, subtree, denial = await asyncio.gather(
+        fetch_page(client, outage_pb2.ListOutagesRequest(name=name), query, COLUMNS, key="outages"),
         client.fetch_all(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True)),
-        denial_reason(client, "OutageService/ExplainOutage", domain),
+        get_denial_reason(client, "OutageService/ExplainOutage", domain),
     )
     decisions = None
-    if outages.rows and not denied:
-        decisions = await paged(
+    if outages.rows and not denial:
+        decisions = await fetch_page(
             client,
-            outage_pb2.ExplainOutageRequest(name=name, time={"seconds": int(by)} if by else None),
+            outage_pb2.ExplainOutageRequest(
+                name=name, time={"seconds": int(started_by)} if started_by else None
+            ),
             query,
             audit.COLUMNS,
-            rows=lambda reply: [each.entry for each in reply.decisions],
+            rows=lambda reply: [decision.entry for decision in reply.decisions],
         )
     sites = sorted(
-        (each for each in below.domains if each.id != domain and each.authority.record.controller),
-        key=lambda each: not each.unreachable_since_time.seconds,
+        (
+            subdomain
+            for subdomain in subtree.domains
+            if subdomain.id != domain and subdomain.authority.record.controller
+        ),
+        key=lambda site: not site.unreachable_since_time.seconds,
     )
     values = {
         "domain": domain,
-        "by": by,
+        "by": started_by,
         "outages": outages,
         "decisions": decisions,
-        "sites": sliced(sites, query, SITE_COLUMNS, key="sites"),
+        "sites": paginate(sites, query, SITE_COLUMNS, key="sites"),
     }
-    # The controller reads old entries from its log, so it is not asked again every second.
-    return View("outages", "While you were apart", values, (domain,), is_live=False)
+    # Live updates are off, because the controller has to read older entries from its event log.
+    return PageView("outages", "Outages", values, (domain,), is_live=False)

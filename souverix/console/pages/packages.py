@@ -1,4 +1,4 @@
-"""The packages of one node, from the SBOM that its agent made."""
+"""The page that lists a node's packages, from the SBOM that its agent generated."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from souverix.client import AsyncClient
-from souverix.console.lists import Columns, sliced
-from souverix.console.view import View
+from souverix.console.lists import Columns, paginate
+from souverix.console.view import PageView
 from souverix.v1 import node_pb2
 
-#: Largest SBOM that is read. One of a whole host has about 1 MiB.
+#: Maximum SBOM size. The SBOM for an entire host is about 1 MiB.
 MAX_BYTES = 8 * 1024 * 1024
 
-#: SBOMs that are cached. They have their digest as name, so they never change.
+#: Number of cached SBOMs. They are keyed by digest, so entries never become stale.
 MAX_CACHED = 4
 
 COLUMNS: Columns = {
-    "Package": lambda each: each.name,
-    "Version": lambda each: each.version,
-    "Package URL": lambda each: each.purl,
+    "Package": lambda package: package.name,
+    "Version": lambda package: package.version,
+    "Package URL": lambda package: package.purl,
 }
 
 
-class Package(NamedTuple):
+class SbomPackage(NamedTuple):
     """A package that is installed on a node."""
 
     name: str
@@ -34,32 +34,38 @@ class Package(NamedTuple):
     purl: str
 
 
-_cache: dict[str, list[Package]] = {}
+_cache: dict[str, list[SbomPackage]] = {}
 
 
 async def find_packages(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the packages of a node whose names contain a text."""
+) -> PageView:
+    """Lists a node's packages whose names contain the `name` parameter."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
-    digest = next((each.digest for each in node.inventory.blobs if each.name == "sbom"), "")
+    digest = next((blob.digest for blob in node.inventory.blobs if blob.name == "sbom"), "")
     text = query.get("name", "").strip().lower()
-    packages = await _packages(client, digest) if digest else []
-    found = [each for each in packages if text in each.name.lower()]
+    packages = await _load_packages(client, digest) if digest else []
+    matches = [package for package in packages if text in package.name.lower()]
     values = {
         "node": node,
         "text": text,
-        "found": sliced(found, query, COLUMNS),
+        "found": paginate(matches, query, COLUMNS),
         "has_packages": bool(packages),
     }
-    return View("packages", "Packages", values, (node.domain,), is_live=False)
+    return PageView("packages", "Packages", values, (node.domain,), is_live=False)
 
 
-async def _packages(client: AsyncClient, digest: str) -> list[Package]:
-    """Returns the packages in an SBOM. Raises `ClientError`, and `ValueError` if it cannot be used."""
+async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:
+    """Returns the packages in an SBOM, downloading it unless it is cached.
+
+    Raises:
+        ClientError: If the download fails or is denied.
+        ValueError: If the SBOM is too large, corrupt or malformed.
+    """
     request = node_pb2.DownloadBlobRequest(digest=digest)
     if digest in _cache:
-        # People share the cache, but the controller must allow and audit each one's read.
+        # The cache is shared between users, so start a download anyway to have the controller authorize and audit the
+        # read.
         async with aclosing(client.stream(request)) as chunks:
             await anext(chunks)
     if digest not in _cache:
@@ -68,22 +74,23 @@ async def _packages(client: AsyncClient, digest: str) -> list[Package]:
             content += chunk.data
             if chunk.size_bytes > MAX_BYTES:
                 raise ValueError(
-                    "The SBOM is too large for this page. The page Software still finds its packages."
+                    "The SBOM is too large to display. Use the Software page to search its packages."
                 )
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
-            raise ValueError("The SBOM is damaged: it does not match its digest.")
-        _cache[digest] = _read(bytes(content))
+            raise ValueError("The SBOM is corrupt: its content does not match its digest.")
+        _cache[digest] = _parse_sbom(bytes(content))
         if len(_cache) > MAX_CACHED:
             del _cache[next(iter(_cache))]
     return _cache[digest]
 
 
-def _read(content: bytes) -> list[Package]:
-    """Returns the packages in a CycloneDX document. A node made it, so it can be anything. Raises `ValueError`."""
+def _parse_sbom(content: bytes) -> list[SbomPackage]:
+    """Parses the packages from an untrusted CycloneDX document. Raises `ValueError` if it is malformed."""
     try:
         components = json.loads(content).get("components", ())
         return sorted(
-            Package(*(str(each.get(name, "")) for name in Package._fields)) for each in components
+            SbomPackage(*(str(component.get(name, "")) for name in SbomPackage._fields))
+            for component in components
         )
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError("The SBOM cannot be read.") from error
+        raise ValueError("The SBOM is not a valid CycloneDX document.") from error

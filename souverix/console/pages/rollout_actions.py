@@ -7,102 +7,123 @@ from functools import partial
 from typing import Any
 
 from souverix.client import AsyncClient, BadInput
-from souverix.console.display import label
-from souverix.console.forms.action import Action, Field, Outcome, Panel
-from souverix.console.forms.effects import read_until
+from souverix.console.display import enum_label
+from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel
+from souverix.console.forms.effects import poll_until
 from souverix.console.pages.policy_preview import PREVIEW
-from souverix.console.pages.rollouts import cause_in, state_of, why_ineffective
+from souverix.console.pages.rollouts import (
+    format_rollout_reason,
+    format_rollout_state,
+    no_effect_reason,
+)
 from souverix.v1 import rollout_pb2
 
-_GOING_ON = ("running", "tail", "completed")
+_PROCEEDING_STATES = ("running", "tail", "completed")
 
 
-async def _standing(verb: str, client: AsyncClient, outcome: Outcome) -> Mapping[str, Any]:
-    """Raises `BadInput` if the action would do nothing."""
+async def _load_preview(verb: str, client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
+    """Loads a rollout's status for the preview. Raises `BadInput` if the action would have no effect."""
     name = outcome.request.name
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     report = await client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
-    if reason := why_ineffective(verb, rollout):
-        raise BadInput(f"This would do nothing for {rollout.id}: {reason}")
+    if reason := no_effect_reason(verb, rollout):
+        raise BadInput(f"This action would have no effect on {rollout.id}: {reason}")
     return {"rollout": rollout, "report": report}
 
 
-async def _effect(states: tuple[str, ...], client: AsyncClient, outcome: Outcome) -> str:
-    """Says whether a rollout has reached one of some states."""
-    reply, has_followed = await read_until(
+async def _build_notice(states: tuple[str, ...], client: AsyncClient, outcome: FormOutcome) -> str:
+    """Waits briefly for a rollout to reach one of `states`, and returns a message that reports its state."""
+    reply, has_reached_state = await poll_until(
         client,
         rollout_pb2.GetRolloutRequest(name=outcome.request.name),
-        lambda reply: label(reply.rollout, "state") in states,
+        lambda reply: enum_label(reply.rollout, "state") in states,
     )
     rollout = outcome.reply.rollout if reply is None else reply.rollout
-    state = state_of(rollout)
-    if has_followed:
-        return f"{rollout.id} is {state} now."
+    state = format_rollout_state(rollout)
+    if has_reached_state:
+        return f"{rollout.id} is now {state}."
     if reply is None or not rollout.state:
-        return f"Your order is recorded. It is not known yet whether {rollout.id} follows it."
-    return f"Your order is recorded, but {rollout.id} is still {state}. {cause_in(rollout.reason)}"
+        return f"Request accepted. The new state of {rollout.id} is not known yet."
+    return f"Request accepted, but {rollout.id} is still {state}. {format_rollout_reason(rollout.reason)}"
 
 
-def _control(verb: str, description: str, *states: str) -> dict[str, Action]:
-    """`states` are those that the person expects afterwards."""
+def _define_control(verb: str, description: str, *states: str) -> dict[str, FormAction]:
+    """Defines the action for `rollout VERB`. The rollout is expected to reach one of `states` afterwards."""
     name = f"{verb}-rollout"
-    action = Action(
+    action = FormAction(
         f"{verb.capitalize()} rollout",
         description,
         f"rollout {verb} {{name}}",
         (Field("job"), Field("revision")),
-        preview=Panel("rollout-control", partial(_standing, verb)),
-        notice=partial(_effect, states),
+        preview=Panel("rollout-control", partial(_load_preview, verb)),
+        notice=partial(_build_notice, states),
     )
     return {name: action}
 
 
 ACTIONS = {
-    "change-version": Action(
+    "change-version": FormAction(
         "Change version",
-        "This edits the policy. If it has a strategy, the new revision starts with the first wave.",
+        "Edits the policy's versions. If the policy has a rollout strategy, the new revision starts "
+        "with the first wave.",
         "set policy {name}",
         (
             Field("version", "Versions", hint="One per line, such as sip=2.1.0.", is_required=True),
             Field(
-                "wave", "Waves", hint="One per line, such as 10%. Empty: unchanged.", is_rare=True
+                "wave",
+                "Waves",
+                hint="One per line, such as 10%. Leave empty to keep the current waves.",
+                is_rare=True,
             ),
         ),
         preview=PREVIEW,
     ),
-    "undo-rollout": Action(
+    "undo-rollout": FormAction(
         "Undo rollout",
-        "The policy gets the content of an earlier revision, which is rolled out like any other edit.",
+        "Restores an earlier revision of the policy, and rolls it out like any other edit.",
         "rollout undo {name}",
         (
-            Field("to-revision", "Revision", hint="Empty: the previous one that was not aborted."),
-            Field("skip-waves", "Open all waves at once"),
+            Field(
+                "to-revision",
+                "Revision",
+                hint="Defaults to the previous revision that was not aborted.",
+            ),
+            Field("skip-waves", "Start all waves immediately"),
         ),
         preview=PREVIEW,
     ),
-    "remove-strategy": Action(
+    "remove-strategy": FormAction(
         "Remove strategy",
-        "This edit and all later ones reach all nodes at once, without waves or a budget.",
+        "Applies this and all later edits to all nodes immediately, without waves or a disruption budget.",
         "set policy {name} --unset strategy",
         preview=PREVIEW,
     ),
-    "override-rollout": Action(
+    "override-rollout": FormAction(
         "Override freezes",
         "For emergencies: the latest revision ignores freezes, maintenance windows and other constraints.",
         "rollout override {name}",
         (Field("revision"),),
         needs_reason=True,
-        preview=Panel("rollout-control", partial(_standing, "override")),
+        preview=Panel("rollout-control", partial(_load_preview, "override")),
     ),
-    **_control("approve", "The approval covers the content that the page showed.", *_GOING_ON),
-    **_control("pause", "No further node is updated. Updates in progress continue.", "paused"),
-    **_control("resume", "The rollout continues, and accepts the failures so far.", *_GOING_ON),
-    **_control(
-        "retry", "The rollout restarts from the first wave, and retries failed nodes.", *_GOING_ON
+    **_define_control(
+        "approve", "Approves the content that was shown on the rollout page.", *_PROCEEDING_STATES
     ),
-    **_control(
+    **_define_control(
+        "pause", "Stops starting new node updates. Updates in progress continue.", "paused"
+    ),
+    **_define_control(
+        "resume", "Accepts the failures so far and continues the rollout.", *_PROCEEDING_STATES
+    ),
+    **_define_control(
+        "retry",
+        "Restarts the rollout from the first wave and retries failed nodes.",
+        *_PROCEEDING_STATES,
+    ),
+    **_define_control(
         "abort",
-        "A policy's nodes roll back to its stable revision, if it has one. A job starts on no further node.",
+        "For a policy, rolls nodes back to the stable revision, if there is one. For a job, skips "
+        "the remaining nodes.",
         "aborted",
     ),
 }

@@ -1,4 +1,4 @@
-"""The rollouts that concern a domain, and one of them in full."""
+"""The rollout list and the rollout detail page."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.client.rollouts import is_job, nodes_in, not_updated_in, updated_in
-from souverix.console.display import label, sentence
-from souverix.console.forms.action import denial_reason
-from souverix.console.lists import Columns, paged
-from souverix.console.view import View
+from souverix.console.display import enum_label, humanize_message
+from souverix.console.forms.action import get_denial_reason
+from souverix.console.lists import Columns, fetch_page
+from souverix.console.view import PageView
 from souverix.v1 import job_pb2, policy_pb2, rollout_pb2
 
 #: Number of revisions on a rollout's page.
@@ -25,72 +25,72 @@ MAX_REVISIONS = 20
 CONTROLS = ("approve", "pause", "resume", "retry", "abort", "undo", "override")
 
 _COLUMNS: Columns = {
-    "Rollout": lambda each: each.id,
-    "Domain": lambda each: each.domain,
-    "Counted in": lambda each: each.share_domain or each.domain,
-    "State": lambda each: label(each, "state"),
-    "Since": lambda each: each.state_time,
-    "Revision": lambda each: each.revision,
-    "Content": lambda each: each.summary,
-    "Nodes": lambda each: nodes_in(*each.waves),
-    "Updated": lambda each: updated_in(*each.waves),
-    "Others": lambda each: not_updated_in(each.waves),
-    "Reason": lambda each: each.reason,
+    "Rollout": lambda rollout: rollout.id,
+    "Domain": lambda rollout: rollout.domain,
+    "Scope": lambda rollout: rollout.share_domain or rollout.domain,
+    "State": lambda rollout: enum_label(rollout, "state"),
+    "Since": lambda rollout: rollout.state_time,
+    "Revision": lambda rollout: rollout.revision,
+    "Content": lambda rollout: rollout.summary,
+    "Nodes": lambda rollout: nodes_in(*rollout.waves),
+    "Updated": lambda rollout: updated_in(*rollout.waves),
+    "Not updated": lambda rollout: not_updated_in(rollout.waves),
+    "Reason": lambda rollout: rollout.reason,
 }
 _NODE_COLUMNS: Columns = {
-    "Node": lambda each: each.node,
-    "Domain": lambda each: each.domain,
-    "Wave": lambda each: each.wave,
-    "State": lambda each: each.state,
-    "Reason": lambda each: each.reason,
+    "Node": lambda row: row.node,
+    "Domain": lambda row: row.domain,
+    "Wave": lambda row: row.wave,
+    "State": lambda row: row.state,
+    "Reason": lambda row: row.reason,
 }
 
 
-async def rollouts_of(
+async def fetch_rollouts(
     client: AsyncClient, domain: str, count: int
 ) -> rollout_pb2.ListRolloutsResponse:
-    """Returns the first `count` rollouts that concern a domain."""
+    """Fetches the first `count` rollouts that affect a domain."""
     return await client.call(rollouts_request(domain, count))
 
 
 async def list_rollouts(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Lists the rollouts of a domain and below, and those above that update its nodes. Running ones come first."""
+) -> PageView:
+    """Lists the rollouts in a domain's subtree and the inherited rollouts that affect its nodes, active ones first."""
     domain = path["domain"]
     rollouts, policy_denial, job_denial = await asyncio.gather(
-        paged(client, rollouts_request(domain), query, _COLUMNS),
-        denial_reason(client, "PolicyService/CreatePolicy", domain),
-        denial_reason(client, "JobService/CreateJob", domain),
+        fetch_page(client, rollouts_request(domain), query, _COLUMNS),
+        get_denial_reason(client, "PolicyService/CreatePolicy", domain),
+        get_denial_reason(client, "JobService/CreateJob", domain),
     )
     denials = {"policy": policy_denial, "job": job_denial}
     values = {"domain": domain, "rollouts": rollouts, "denials": denials}
-    return View("rollouts", "Rollouts", values, (domain,))
+    return PageView("rollouts", "Rollouts", values, (domain,))
 
 
 def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsRequest:
-    """Returns the request for the rollouts that concern a domain, active ones first. `count` is the page size."""
+    """Builds a request for the rollouts that affect a domain, active ones first. `count` is the page size."""
     return rollout_pb2.ListRolloutsRequest(
         domain=domain, include_subtree=True, include_shares=True, active_first=True, page_size=count
     )
 
 
-def address_of(name: str) -> str:
-    """Returns the address of the rollout page for the name of a policy, a job or a share."""
+def rollout_url(name: str) -> str:
+    """Returns the rollout page URL for the resource name of a policy, a job or a domain's share of a rollout."""
     _, domain, collection, id = name.split("/")
     return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{id}"
 
 
 async def show_rollout(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
+) -> PageView:
     """Shows the rollout of a policy or a job: its progress, its pending nodes, and the available actions."""
     subject = f"jobs/{path['job']}" if "job" in path else f"policies/{path['policy']}"
     name = f"domains/{path['domain']}/{subject}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     method = "GetRollout" if rollout.share_domain else "ControlRollout"
     nodes, denial, source, revisions = await asyncio.gather(
-        paged(
+        fetch_page(
             client,
             rollout_pb2.ExplainRolloutRequest(name=name),
             query,
@@ -98,9 +98,9 @@ async def show_rollout(
             rows=lambda reply: reply.nodes,
             total=lambda reply: reply.node_count,
         ),
-        denial_reason(client, f"RolloutService/{method}", rollout.domain),
-        _source_of(client, rollout),
-        _revisions_of(client, rollout),
+        get_denial_reason(client, f"RolloutService/{method}", rollout.domain),
+        _get_policy_or_job(client, rollout),
+        _list_revisions(client, rollout),
     )
     spec = MessageToDict(source.spec, preserving_proto_field_name=True) if source else {}
     values = {
@@ -112,13 +112,13 @@ async def show_rollout(
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
         "denial": denial,
-        "controls": [each for each in CONTROLS if not why_ineffective(each, rollout)],
+        "controls": [control for control in CONTROLS if not no_effect_reason(control, rollout)],
     }
-    return View("rollout", f"Rollout {rollout.id}", values, (path["domain"],))
+    return PageView("rollout", f"Rollout {rollout.id}", values, (path["domain"],))
 
 
-async def _source_of(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
-    """Returns the policy or job, or None for a share or a deleted policy."""
+async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
+    """Fetches a rollout's policy or job. Returns None for an inherited rollout or a deleted policy."""
     if rollout.share_domain:
         return None
     if is_job(rollout):
@@ -131,7 +131,7 @@ async def _source_of(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
         return None
 
 
-async def _revisions_of(
+async def _list_revisions(
     client: AsyncClient, rollout: rollout_pb2.Rollout
 ) -> list[policy_pb2.PolicyRevision]:
     if rollout.share_domain or is_job(rollout):
@@ -140,13 +140,13 @@ async def _revisions_of(
     return list((await client.call(request)).revisions)
 
 
-def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
+def no_effect_reason(control: str, rollout: rollout_pb2.Rollout) -> str:
     """Returns why one of `CONTROLS` would have no effect on a rollout, or an empty string."""
-    state = label(rollout, "state")
+    state = enum_label(rollout, "state")
     if control == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
     if control in ("undo", "override") and is_job(rollout):
-        return "it is a job"
+        return "jobs do not support this action"
     if control == "undo":
         return ""
     if not rollout.HasField("strategy"):
@@ -163,20 +163,20 @@ def why_ineffective(control: str, rollout: rollout_pb2.Rollout) -> str:
         "abort": state in ("", "running", "paused")
         or (is_job(rollout) and state in ("waiting", "tail")),
     }[control]
-    return "" if is_effective else f"it is {state_of(rollout)}"
+    return "" if is_effective else f"it is {format_rollout_state(rollout)}"
 
 
-def state_of(rollout: rollout_pb2.Rollout) -> str:
-    """Returns the state of a rollout for people."""
-    state = label(rollout, "state")
-    words = {"": "starting", "waiting": "awaiting approval", "tail": "waiting for the last nodes"}
-    return words.get(state, state)
+def format_rollout_state(rollout: rollout_pb2.Rollout) -> str:
+    """Returns the display label for a rollout's state."""
+    state = enum_label(rollout, "state")
+    labels = {"": "starting", "waiting": "awaiting approval", "tail": "waiting for remaining nodes"}
+    return labels.get(state, state)
 
 
-def cause_in(reason: str) -> str:
-    """Returns a controller's reason as a sentence, without the advice for which a page has buttons."""
-    cause = re.split(r"; (?:resume it$|see `|use --|[^;]*`)", sentence(reason))[0]
-    # Other reasons begin with an id, whose case matters.
+def format_rollout_reason(reason: str) -> str:
+    """Formats a rollout reason as a sentence, dropping CLI hints for which the page has buttons."""
+    cause = re.split(r"; (?:resume it$|see `|use --|[^;]*`)", humanize_message(reason))[0]
+    # Capitalize only known words, because a reason can also start with a case-sensitive ID.
     if re.match(r"(all|another|at|its?|no|node|the|wave) ", cause):
         cause = cause[0].upper() + cause[1:]
     return cause and f"{cause.rstrip('.')}."

@@ -1,4 +1,4 @@
-"""Which nodes run a package, or have a vulnerability."""
+"""The pages that find nodes by package or by vulnerability."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from souverix.client.vulnerabilities import (
     unknown_in,
     why_of,
 )
-from souverix.console.lists import Columns, Listing, paged
-from souverix.console.pages.vulnerabilities import state_of
-from souverix.console.view import View
+from souverix.console.lists import Columns, Listing, fetch_page
+from souverix.console.pages.vulnerabilities import exposure_label
+from souverix.console.view import PageView
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
-ANSWERS = {
-    artifact_pb2.EXPOSURE_AFFECTED: "Runs it",
-    artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM: "There is no list of its packages",
-    artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ: "Its list of packages was not read here yet",
-    artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM: "Its list of packages is invalid",
+EXPOSURE_LABELS = {
+    artifact_pb2.EXPOSURE_AFFECTED: "Affected",
+    artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM: "No SBOM",
+    artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ: "SBOM not yet processed by this controller",
+    artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM: "Invalid SBOM",
     artifact_pb2.EXPOSURE_UNKNOWN_VERSION: "The package or its version cannot be compared",
-    artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED: "Its list does not cover such packages",
-    artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED: "It has not measured what it runs",
-    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED: "A feed is missing",
+    artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED: "SBOM does not cover this package type",
+    artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED: "Node has not measured its installed software",
+    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED: "Missing advisory feed",
 }
 
 COLUMNS: Columns = {
-    "Node": lambda each: each.node,
-    "Domain": lambda each: each.domain,
-    "Answer": lambda each: ANSWERS.get(each.exposure, "Unknown"),
-    "In": lambda each: ", ".join(
-        part.component or "the host" for part in each.components if part.exposure == each.exposure
+    "Node": lambda row: row.node,
+    "Domain": lambda row: row.domain,
+    "Status": lambda row: EXPOSURE_LABELS.get(row.exposure, "Unknown"),
+    "Location": lambda row: ", ".join(
+        part.component or "host" for part in row.components if part.exposure == row.exposure
     ),
-    "Packages": lambda each: " ".join(each.purls),
-    "Listed": lambda each: each.sbom_time,
+    "Packages": lambda row: " ".join(row.purls),
+    "SBOM time": lambda row: row.sbom_time,
 }
 
 
 async def find_package(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows which nodes of a domain and below run a package, or for which this is not known."""
+) -> PageView:
+    """Lists the nodes in a domain's subtree that run a package, or the nodes whose status is unknown."""
     shows_unknown = query.get("show") == "unknown"
     request = artifact_pb2.FindAffectedNodesRequest(
         purl=query.get("purl", "").strip(),
@@ -60,18 +60,18 @@ async def find_package(
     values: dict[str, Any] = {"asked": request, "nodes": None, "error": "", "package": package_in}
     try:
         if request.purl:
-            values["nodes"] = await _page(client, request, query)
-    except Refused as refused:
-        if refused.code is not StatusCode.INVALID_ARGUMENT:
+            values["nodes"] = await _fetch_node_page(client, request, query)
+    except Refused as error:
+        if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
-        values["error"] = refused.message
-    return View("software", "Software", values, (request.domain,))
+        values["error"] = error.message
+    return PageView("software", "Software", values, (request.domain,))
 
 
 async def show_vulnerability(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows a vulnerability, and which nodes of a domain and below have it, or for which this is not known."""
+) -> PageView:
+    """Shows a vulnerability and the affected nodes in a domain's subtree, or the nodes whose status is unknown."""
     shows_unknown = query.get("show") == "unknown"
     request = vulnerability_pb2.FindVulnerableNodesRequest(
         vulnerability=path["id"],
@@ -80,7 +80,7 @@ async def show_vulnerability(
         include_unknown=shows_unknown,
         exclude_affected=shows_unknown,
     )
-    nodes = await _page(client, request, query)
+    nodes = await _fetch_node_page(client, request, query)
     values = {
         "asked": request,
         "nodes": nodes,
@@ -88,14 +88,14 @@ async def show_vulnerability(
         "package": package_in,
         "place_of": place_of,
         "fix_of": fix_of,
-        "state_of": state_of,
+        "state_of": exposure_label,
         "why_of": why_of,
     }
-    return View("vulnerability", request.vulnerability, values, (request.domain,))
+    return PageView("vulnerability", request.vulnerability, values, (request.domain,))
 
 
-async def _page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:
+async def _fetch_node_page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:
     def total(reply: artifact_pb2.FindAffectedNodesResponse) -> int:
         return unknown_in(reply.counts) if request.include_unknown else reply.counts.affected
 
-    return await paged(client, request, query, COLUMNS, total=total)
+    return await fetch_page(client, request, query, COLUMNS, total=total)

@@ -1,4 +1,4 @@
-"""States over time, as bars above one time axis. Positions are in percent of its length."""
+"""State timelines, drawn as bars on a shared time axis. Positions are percentages of the axis length."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 _HOUR_S, _DAY_S = 3600, 86_400
 
-#: The lengths of an axis: seconds in all, seconds between two ticks, and how a tick is written.
+#: The selectable spans, as (length in seconds, tick interval in seconds, tick label format).
 SPANS = {
     "10 minutes": (600, 120, "%H:%M"),
     "hour": (_HOUR_S, 900, "%H:%M"),
@@ -18,18 +18,18 @@ SPANS = {
     "month": (30 * _DAY_S, 7 * _DAY_S, "%d %b"),
 }
 
-#: Least width of a period, so that a short outage is seen.
+#: Minimum width of a period, so that a short outage stays visible.
 MIN_WIDTH_PCT = 0.4
 
-#: Ticks keep this far from the ends, where their text would not fit on a phone.
+#: Ticks this close to either end are omitted, because their labels would not fit on a phone.
 MARGIN_PCT = 8
 
-#: When a state began, in seconds since the epoch, and its name.
-Change = tuple[float, str]
+#: The Unix time at which a state was entered, and the state's name.
+StateChange = tuple[float, str]
 
 
-class Period(NamedTuple):
-    """A time in one state."""
+class StatePeriod(NamedTuple):
+    """A period spent in one state, and its position on the axis."""
 
     state: str
     begin: datetime
@@ -37,37 +37,41 @@ class Period(NamedTuple):
     width_pct: float
 
 
-class Axis(NamedTuple):
-    """One of `SPANS`, up to a time."""
+class TimeAxis(NamedTuple):
+    """A time axis that covers one of `SPANS` and ends at the Unix time `end_s`."""
 
     span: str
     end_s: float
 
     @classmethod
-    def of(cls, span: str, first_s: float, now_s: float) -> Axis:
-        """Returns the chosen axis, or else the shortest that reaches back to `first_s`."""
-        fitting = (name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s)
-        # It moves once a minute, so that the page seldom changes.
-        return cls(span if span in SPANS else next(fitting, "month"), math.ceil(now_s / 60) * 60)
+    def of(cls, span: str, first_s: float, now_s: float) -> TimeAxis:
+        """Creates the axis for `span`, or the shortest axis that includes `first_s` if `span` is not in `SPANS`."""
+        candidate_spans = (
+            name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s
+        )
+        # Round the end up to a full minute, so that live pages change less often.
+        return cls(
+            span if span in SPANS else next(candidate_spans, "month"), math.ceil(now_s / 60) * 60
+        )
 
     def ticks(self) -> Iterator[tuple[float, str]]:
-        """Yields the position and the text of each tick, in UTC."""
-        length_s, step_s, form = SPANS[self.span]
+        """Yields the position and UTC label of each tick."""
+        length_s, step_s, label_format = SPANS[self.span]
         for at_s in range(int(self.end_s - length_s) // step_s * step_s, int(self.end_s), step_s):
             if MARGIN_PCT <= self._position(at_s) <= 100 - MARGIN_PCT:
-                yield self._position(at_s), datetime.fromtimestamp(at_s, UTC).strftime(form)
+                yield self._position(at_s), datetime.fromtimestamp(at_s, UTC).strftime(label_format)
 
-    def periods(self, changes: Iterable[Change]) -> list[Period]:
-        """Returns the periods between changes, which come newest first. The shortest are last, to be on top."""
-        found, end_s = [], self.end_s
+    def periods(self, changes: Iterable[StateChange]) -> list[StatePeriod]:
+        """Converts state changes (newest first) to periods. The shortest come last, so that they are drawn on top."""
+        result, end_s = [], self.end_s
         for at_s, state in changes:
-            begin_s = min(at_s, end_s)
+            start_s = min(at_s, end_s)
             if right := self._position(end_s):
-                left = min(self._position(begin_s), right - MIN_WIDTH_PCT)
-                begin = datetime.fromtimestamp(begin_s, UTC)
-                found.append(Period(state, begin, round(left, 2), round(right - left, 2)))
-            end_s = begin_s
-        return sorted(found, key=lambda period: (-period.width_pct, period.begin))
+                left = min(self._position(start_s), right - MIN_WIDTH_PCT)
+                start = datetime.fromtimestamp(start_s, UTC)
+                result.append(StatePeriod(state, start, round(left, 2), round(right - left, 2)))
+            end_s = start_s
+        return sorted(result, key=lambda period: (-period.width_pct, period.begin))
 
     def _position(self, at_s: float) -> float:
         return round(max(0, 100 - 100 * (self.end_s - at_s) / SPANS[self.span][0]), 2)

@@ -1,4 +1,4 @@
-"""The vulnerabilities of a domain's nodes, or of one node."""
+"""The vulnerability list for a domain or a single node."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 from souverix.client import AsyncClient
 from souverix.client.vulnerabilities import COUNTS, fixes_of, packages_of, places_of
-from souverix.console.display import label
-from souverix.console.lists import Columns, paged
-from souverix.console.view import View
+from souverix.console.display import enum_label
+from souverix.console.lists import Columns, fetch_page
+from souverix.console.view import PageView
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
 STATES = {
@@ -18,32 +18,32 @@ STATES = {
 }
 
 
-def state_of(
-    found: vulnerability_pb2.Vulnerability | vulnerability_pb2.VulnerabilityFinding,
+def exposure_label(
+    finding: vulnerability_pb2.Vulnerability | vulnerability_pb2.VulnerabilityFinding,
 ) -> str:
-    """Returns the exposure in one word."""
-    return STATES.get(found.exposure, "undecided")
+    """Returns the exposure label: "affected", "suppressed" or "undecided"."""
+    return STATES.get(finding.exposure, "undecided")
 
 
 COLUMNS: Columns = {
-    "Vulnerability": lambda each: each.id,
-    "Severity": lambda each: label(each, "severity"),
-    "Score": lambda each: each.score or None,
-    "State": state_of,
-    "Affected nodes": lambda each: each.affected_nodes,
-    "Undecided nodes": lambda each: each.unknown_nodes,
-    "Suppressed nodes": lambda each: each.suppressed_nodes,
-    "In": places_of,
+    "Vulnerability": lambda vulnerability: vulnerability.id,
+    "Severity": lambda vulnerability: enum_label(vulnerability, "severity"),
+    "Score": lambda vulnerability: vulnerability.score or None,
+    "State": exposure_label,
+    "Affected nodes": lambda vulnerability: vulnerability.affected_nodes,
+    "Undecided nodes": lambda vulnerability: vulnerability.unknown_nodes,
+    "Suppressed nodes": lambda vulnerability: vulnerability.suppressed_nodes,
+    "Location": places_of,
     "Packages": packages_of,
     "Fixed in": fixes_of,
-    "Summary": lambda each: each.summary,
+    "Summary": lambda vulnerability: vulnerability.summary,
 }
 
 
 async def list_vulnerabilities(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Shows the vulnerabilities in a domain and below, or those of the parameter `node`, the worst first."""
+) -> PageView:
+    """Lists the vulnerabilities in a domain's subtree, or on the node given by `node`, most severe first."""
     domain, node = path["domain"], query.get("node", "")
     request: Any = vulnerability_pb2.ListVulnerabilitiesRequest(domain=domain, include_subtree=True)
     if node:
@@ -51,10 +51,10 @@ async def list_vulnerabilities(
     request.include_suppressed = bool(query.get("show"))
 
     def total(reply: vulnerability_pb2.ListVulnerabilitiesResponse) -> int:
-        hidden = 0 if request.include_suppressed else reply.counts.suppressed
-        return int(sum(count for _, count in reply.counts.ListFields())) - hidden
+        hidden_count = 0 if request.include_suppressed else reply.counts.suppressed
+        return int(sum(count for _, count in reply.counts.ListFields())) - hidden_count
 
-    found = await paged(client, request, query, COLUMNS, total=total)
-    values = {"domain": domain, "node": node, "found": found, "COUNTS": COUNTS}
-    # Not live: an open page would have a large fleet surveyed again and again.
-    return View("vulnerabilities", "Vulnerabilities", values, (domain,), is_live=False)
+    listing = await fetch_page(client, request, query, COLUMNS, total=total)
+    values = {"domain": domain, "node": node, "found": listing, "COUNTS": COUNTS}
+    # Live updates are off, because every refresh would scan the whole fleet.
+    return PageView("vulnerabilities", "Vulnerabilities", values, (domain,), is_live=False)

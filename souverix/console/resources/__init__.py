@@ -1,1 +1,1 @@
-"""The list, the page and the forms of each kind of resource, from its declaration in souverixctl."""
+"""Generic list pages, detail pages and forms, generated from souverixctl's resource declarations."""

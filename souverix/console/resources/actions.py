@@ -1,4 +1,4 @@
-"""The forms create-KIND, edit-KIND and delete-KIND of each kind of resource."""
+"""Generates the create-KIND, edit-KIND and delete-KIND forms for each resource kind."""
 
 from __future__ import annotations
 
@@ -10,38 +10,41 @@ from souverix.cli import verbs
 from souverix.cli.kinds import all_resources
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient
-from souverix.console.forms.action import Action, Field, Outcome, Panel, pinned
+from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel, pin_etags
 from souverix.console.forms.command_line import is_safe, safe_options
 from souverix.console.pages import policy_preview
-from souverix.console.resources.editing import Editor
-from souverix.console.resources.fields import fields_of, prose
+from souverix.console.resources.editing import ResourceEditor
+from souverix.console.resources.fields import adapt_help_text, build_fields
 from souverix.v1 import access_pb2
 
 _NAME = Field(
     "id",
     "Name",
-    hint="Small letters, digits and dashes. It cannot be changed later.",
+    hint="Lowercase letters, digits and dashes. The name cannot be changed later.",
     is_required=True,
 )
 _DOMAIN = Field("domain", is_required=True)
-_END = "A node, or “domains/” and a domain."
+_ENDPOINT_HINT = "A node name, or a domain name prefixed with “domains/”."
 
-#: Commands that can do nothing without a file, so they get no form.
+#: These commands require a file, so they have no form.
 _NEED_FILES = ("create-tpm-manufacturer", "edit-tpm-manufacturer")
 
-#: The arguments of `create KIND` and their fields, where they are not DOMAIN/ID.
+#: The arguments and fields of `create KIND`, for kinds that do not take DOMAIN/ID.
 _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {
     "domain": ("{id} --parent {domain}", [_NAME]),
     "node": ("{id} --domain {domain}", [_NAME]),
     "relationship": (
         "{from} {to} --domain {domain}",
-        [Field(name, name.capitalize(), hint=_END, is_required=True) for name in ("from", "to")],
+        [
+            Field(name, name.capitalize(), hint=_ENDPOINT_HINT, is_required=True)
+            for name in ("from", "to")
+        ],
     ),
     "role-binding": ("{domain}", []),
 }
 
 
-async def _access(client: AsyncClient, outcome: Outcome) -> dict[str, Any]:
+async def _load_access_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
     reply, is_taken = (
         outcome.reply,
         isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest),
@@ -51,95 +54,108 @@ async def _access(client: AsyncClient, outcome: Outcome) -> dict[str, Any]:
     return {"spec": reply.binding.spec, "domain": reply.binding.domain, "is_taken": is_taken}
 
 
-async def _job_plan(client: AsyncClient, outcome: Outcome) -> dict[str, Any]:
+async def _load_job_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
     return {"found": outcome.plan}
 
 
-_ACCESS = Panel("access-preview", _access)
+_ACCESS = Panel("access-preview", _load_access_preview)
 
-#: What some forms have beyond their declaration, as fields of `Action`.
-_REFINED: dict[str, dict[str, Any]] = {
+#: `FormAction` fields that override the generated defaults, by action name.
+_OVERRIDES: dict[str, dict[str, Any]] = {
     "create-policy": {
-        "description": "A policy declares versions and configurations for the nodes of this domain and below.",
+        "description": (
+            "A policy declares versions and configuration for the nodes in this domain and its subdomains."
+        ),
         "preview": policy_preview.PREVIEW,
     },
     "create-job": {
         "description": "A job runs a command once on each selected node, in waves.",
-        "preview": Panel("job-preview", _job_plan),
+        "preview": Panel("job-preview", _load_job_preview),
     },
     "edit-policy": {"preview": policy_preview.PREVIEW},
     "delete-policy": {"preview": policy_preview.PREVIEW},
     "create-role-binding": {
-        "title": "Give access",
-        "description": "They get the role in this domain, and in all domains below it.",
+        "title": "Grant access",
+        "description": "Grants the members a role in this domain and all its subdomains.",
         "preview": _ACCESS,
     },
     "edit-role-binding": {"title": "Change access", "button": "", "preview": _ACCESS},
-    "delete-role-binding": {"title": "Take access away", "preview": _ACCESS},
+    "delete-role-binding": {"title": "Revoke access", "preview": _ACCESS},
 }
 
 
-def action_named(name: str) -> Action | None:
-    """Returns an action such as "edit-policy", or None if the kind has no such command."""
-    verb, _, word = name.partition("-")
-    kind = all_resources().get(word)
+def build_resource_action(name: str) -> FormAction | None:
+    """Builds the action for a name such as "edit-policy". Returns None if there is no such form."""
+    verb, _, kind_name = name.partition("-")
+    kind = all_resources().get(kind_name)
     if kind is None or verb not in _VERBS or name in _NEED_FILES:
         return None
-    group, make, done = _VERBS[verb]
-    done = "revoked" if verb == "delete" and kind.request_type("Revoke") else done
-    action = make(kind, word, group.commands[word]) if word in group.commands else None
+    group, build_action, past_tense = _VERBS[verb]
+    past_tense = "revoked" if verb == "delete" and kind.request_type("Revoke") else past_tense
+    action = (
+        build_action(kind, kind_name, group.commands[kind_name])
+        if kind_name in group.commands
+        else None
+    )
 
-    async def notice(client: AsyncClient, outcome: Outcome) -> str:
+    async def build_notice(client: AsyncClient, outcome: FormOutcome) -> str:
         count = len(outcome.writes)
         return (
-            f"The {kind.noun} was {done}."
+            f"The {kind.noun} was {past_tense}."
             if count == 1
-            else f"{count:,} {kind.plural} were {done}."
+            else f"{count:,} {kind.plural} were {past_tense}."
         )
 
-    return action and action._replace(notice=notice, **_REFINED.get(name, {}))
+    return action and action._replace(notice=build_notice, **_OVERRIDES.get(name, {}))
 
 
-def _create(kind: Resource, word: str, command: click.Command) -> Action | None:
-    if word not in _ARGUMENTS and "DOMAIN/ID" not in (command.params[0].metavar or ""):
+def _build_create_action(
+    kind: Resource, kind_name: str, command: click.Command
+) -> FormAction | None:
+    if kind_name not in _ARGUMENTS and "DOMAIN/ID" not in (command.params[0].metavar or ""):
         return None
-    if not all(is_safe(each) for each in command.params if isinstance(each, click.Argument)):
-        return None  # It reads a file, and a form must not name one on the console's host.
-    arguments, fields = _ARGUMENTS.get(word, ("{domain}/{id}", [_NAME]))
+    if not all(
+        is_safe(parameter) for parameter in command.params if isinstance(parameter, click.Argument)
+    ):
+        # The command reads a file, and forms must not access files on the console's host.
+        return None
+    arguments, fields = _ARGUMENTS.get(kind_name, ("{domain}/{id}", [_NAME]))
     options = {
-        n: each for n, each in safe_options(command).items() if f"--{n}" not in arguments.split()
+        name: option
+        for name, option in safe_options(command).items()
+        if f"--{name}" not in arguments.split()
     }
-    fields = [_DOMAIN, *fields, *fields_of(options)]
-    return Action(f"Create {kind.noun}", "", f"create {word} {arguments}", fields)
+    fields = [_DOMAIN, *fields, *build_fields(options)]
+    return FormAction(f"Create {kind.noun}", "", f"create {kind_name} {arguments}", fields)
 
 
-def _edit(kind: Resource, word: str, command: click.Command) -> Action | None:
+def _build_edit_action(kind: Resource, kind_name: str, command: click.Command) -> FormAction | None:
     if not kind.spec_options:
         return None
-    editor = Editor(kind, safe_options(command))
-    return Action(
+    editor = ResourceEditor(kind, safe_options(command))
+    return FormAction(
         f"Edit {kind.noun}",
-        "Only what you change is written. To remove a value, clear its field or delete its line.",
-        f"set {word} {{name}}",
+        "Only the fields that you change are saved. To remove a value, clear its field or delete its line.",
+        f"set {kind_name} {{name}}",
         editor.fields,
         prepare=editor.prepare,
         button=f"Save {kind.noun}",
     )
 
 
-def _delete(kind: Resource, word: str, command: click.Command) -> Action:
-    title, _, about = (command.help or "").partition(". ")
-    return Action(
+def _build_delete_action(kind: Resource, kind_name: str, command: click.Command) -> FormAction:
+    title, _, description = (command.help or "").partition(". ")
+    return FormAction(
         f"{title.split()[0]} {kind.noun}",
-        prose(about),
-        f"delete {word} {{name}}",
-        fields_of(safe_options(command)),
-        prepare=pinned(kind.get_request) if kind.request_type("Get") else None,
+        adapt_help_text(description),
+        f"delete {kind_name} {{name}}",
+        build_fields(safe_options(command)),
+        prepare=pin_etags(kind.get_request) if kind.request_type("Get") else None,
     )
 
 
 _VERBS = {
-    "create": (verbs.create, _create, "created"),
-    "edit": (verbs.set_, _edit, "saved"),
-    "delete": (verbs.delete, _delete, "deleted"),
+    "create": (verbs.create, _build_create_action, "created"),
+    "edit": (verbs.set_, _build_edit_action, "saved"),
+    "delete": (verbs.delete, _build_delete_action, "deleted"),
 }

@@ -1,4 +1,10 @@
-"""Fills a form with the values of a resource, and passes on only what the person has changed."""
+"""Edit forms, which are prefilled from a resource and write only the fields that the user changed.
+
+A concurrent edit is never overwritten without a new preview. The form stores the values that it was opened with, and
+each submission is a three-way merge of those values, the user's input and the current resource. For example, a form
+opens with `a=1, b=1`, and the user enters `a=2` while someone else saves `b=3`. The form is then shown again with `a=2,
+b=3` and a warning. If both changed the same key, the form shows the user's value.
+"""
 
 from __future__ import annotations
 
@@ -19,157 +25,184 @@ from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import field_of
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient, BadInput
-from souverix.console.forms.action import Draft, Field, Form, lines_of
-from souverix.console.resources.fields import fields_of
+from souverix.console.forms.action import Field, Form, FormDraft, split_lines
+from souverix.console.resources.fields import build_fields
 from souverix.formatting import enum_name, format_exact_duration, whole_numbers
 from souverix.trust.secret_values import PREFIX
 from souverix.v1.rollout_pb2 import RolloutWave
 
-#: Stands for an encrypted value. As long as its line stays, the value does.
+#: The placeholder for an encrypted value. The value is preserved as long as its line is unchanged.
 SECRET = "(secret)"  # noqa: S105 it hides one
 
-#: Follows an item of a list that no line can say, such as a label with a line break. Lists are written as a whole.
+#: Marks a list item that cannot be represented on one line, such as a label with a newline. Lists are replaced as a
+#: whole, so saving such a list would alter the item.
 INEXACT = "(not editable here)"
 
-#: Options that change single keys, and leave the others.
-_BY_KEY = ("assignments", *COMPONENT_FIELDS)
+#: Options that update individual keys instead of replacing the whole value.
+_PER_KEY_OPTIONS = ("assignments", *COMPONENT_FIELDS)
 
 
-class Editor:
-    """The form of `set KIND`. It has those of its `options` whose present value can be shown."""
+class ResourceEditor:
+    """The form for `set KIND`, with a field for each option whose current value can be displayed."""
 
     def __init__(self, kind: Resource, options: Mapping[str, click.Option]) -> None:
         self._kind = kind
         self._options = options
-        empty = kind.message().spec
-        shown = {
-            name: each for name, each in options.items() if self._lines(empty, name) is not None
+        empty_spec = kind.message().spec
+        editable_options = {
+            name: option
+            for name, option in options.items()
+            if self._lines(empty_spec, name) is not None
         }
-        self.fields = fields_of(shown)
-        self._labels = {each.name: each.label for each in self.fields}
+        self.fields = build_fields(editable_options)
+        self._labels = {field.name: field.label for field in self.fields}
         self.fields += [Field(name) for name in ("unset", "unset-config") if name in options]
 
-    async def prepare(self, client: AsyncClient, form: Form) -> Draft:
-        """Applies the person's changes to the resource as it is now. Raises `ClientError`.
+    async def prepare(self, client: AsyncClient, form: Form) -> FormDraft:
+        """Merges the user's changes with the current resource, and returns the draft to preview or write.
 
-        The hidden field `before` has the values that the person started from.
+        The hidden field `original` contains the values that the form was opened with.
+
+        Raises:
+            ClientError: If the resource cannot be read or `original` is invalid.
         """
         resource = self._kind.resource_in(await client.call(self._kind.get_request(form["name"])))
-        now = {name: self._lines(resource.spec, name) or [] for name in self._labels}
-        before, wanted = now, now
+        current = {name: self._lines(resource.spec, name) or [] for name in self._labels}
+        original, merged = current, current
         if form.get("before"):
-            before = self._read(form["before"])
-            typed = {n: _with_component(resource.spec, n, lines_of(form[n])) for n in now}
-            wanted = {n: self._merged(n, before[n], typed[n], now[n]) for n in now}
-        changed = [name for name in now if wanted[name] != now[name]]
+            original = self._read(form["before"])
+            submitted = {
+                field: _with_component(resource.spec, field, split_lines(form[field]))
+                for field in current
+            }
+            merged = {
+                field: self._merged(field, original[field], submitted[field], current[field])
+                for field in current
+            }
+        changed_fields = [name for name in current if merged[name] != current[name]]
         values: dict[str, list[str]] = {}
-        for name in changed:
-            for option, value in self._changes(name, now[name], wanted[name]):
+        for name in changed_fields:
+            for option, value in self._changes(name, current[name], merged[name]):
                 values.setdefault(option, []).append(value)
         alert = ""
-        if any(each.partition("=")[2].strip() == SECRET for each in values.get("config", ())):
-            alert = f"A secret cannot be renamed or copied here. Leave each line with {SECRET} as it was, or delete it."
-        if any(each.endswith(INEXACT) for lines in values.values() for each in lines):
-            alert = f"Saving would alter a line with {INEXACT}. Replace that line, or use the command line."
+        if any(line.partition("=")[2].strip() == SECRET for line in values.get("config", ())):
+            alert = (
+                f"Secrets cannot be renamed or copied in the console. Leave each {SECRET} line unchanged, "
+                "or delete it."
+            )
+        if any(line.endswith(INEXACT) for lines in values.values() for line in lines):
+            alert = f"Saving would alter a line marked {INEXACT}. Replace that line, or use the command line."
         if alert:
             values = {}
         if values:
-            values |= {"name": [resource.name], "etag": lines_of(resource.etag)}
-            values["reason"] = lines_of(form["reason"])
+            values |= {"name": [resource.name], "etag": split_lines(resource.etag)}
+            values["reason"] = split_lines(form["reason"])
         if form.get("before") and form["etag"] != resource.etag:
-            who = getattr(resource, "update_principal", "") or "Somebody"
-            theirs = ", ".join(self._labels[name] for name in now if before[name] != now[name])
-            alert = (
-                f"{who} has changed this {self._kind.noun} while you were editing{theirs and f': {theirs}'}. Nothing"
-                " was saved yet. The form now has their changes, and yours on top."
+            author = getattr(resource, "update_principal", "") or "Another user"
+            their_fields = ", ".join(
+                self._labels[name] for name in current if original[name] != current[name]
             )
-        texts = {name: "\n".join(lines) for name, lines in wanted.items()}
-        return Draft(
-            {**form, **texts, "etag": resource.etag, "before": json.dumps(now)},
+            alert = (
+                f"{author} changed this {self._kind.noun} while you were "
+                f"editing{their_fields and f': {their_fields}'}. Your changes have not been saved yet. Review the "
+                "merged values and save again."
+            )
+        texts = {name: "\n".join(lines) for name, lines in merged.items()}
+        return FormDraft(
+            {**form, **texts, "etag": resource.etag, "before": json.dumps(current)},
             values or None,
-            [self._row(name, now[name], wanted[name]) for name in changed],
+            [self._row(name, current[name], merged[name]) for name in changed_fields],
             alert,
         )
 
     def _read(self, text: str) -> dict[str, list[str]]:
         try:
-            found = json.loads(text)
-            return {name: list(map(str, found[name])) for name in self._labels}
+            document = json.loads(text)
+            return {name: list(map(str, document[name])) for name in self._labels}
         except (ValueError, LookupError, TypeError, RecursionError) as error:
-            raise BadInput("the form is incomplete; open it again") from error
+            raise BadInput(
+                "the form's original values are missing or invalid; reopen the form"
+            ) from error
 
-    def _merged(self, name: str, before: list[str], mine: list[str], now: list[str]) -> list[str]:
-        """Returns the lines of a field with the changes of both the person and a colleague."""
+    def _merged(
+        self, name: str, original: list[str], submitted: list[str], current: list[str]
+    ) -> list[str]:
+        """Returns a three-way merge of a field's lines, in which the user's edits take precedence."""
         option = self._options[name]
-        if mine == before:
-            return now
-        if now == before or not option.multiple:
-            return mine
-        added = _without(mine, before)
-        key = _key if "=" in (option.metavar or "") else str
-        touched = set(map(key, (*added, *_without(before, mine))))
-        return [*(each for each in now if key(each) not in touched), *added]
+        if submitted == original:
+            return current
+        if current == original or not option.multiple:
+            return submitted
+        added_lines = _without(submitted, original)
+        key = _line_key if "=" in (option.metavar or "") else str
+        edited_keys = set(map(key, (*added_lines, *_without(original, submitted))))
+        return [*(line for line in current if key(line) not in edited_keys), *added_lines]
 
     def _changes(self, name: str, old: list[str], new: list[str]) -> Iterator[tuple[str, str]]:
-        """Yields the options that change a field, with their values."""
+        """Yields the (option, value) pairs that change a field from `old` to `new`."""
         option = self._options[name]
-        if option.name in _BY_KEY:
-            yield from ((name, each) for each in _without(new, old))
-            for key in _without(list(map(_key, old)), list(map(_key, new))):
+        if option.name in _PER_KEY_OPTIONS:
+            yield from ((name, line) for line in _without(new, old))
+            for key in _without(list(map(_line_key, old)), list(map(_line_key, new))):
                 yield ("unset-config", key) if name == "config" else (name, f"{key}=")
         elif new:
-            yield from ((name, each) for each in new)
+            yield from ((name, line) for line in new)
         else:
             yield (name, "no") if option.secondary_opts else ("unset", name)
 
     def _row(self, name: str, old: list[str], new: list[str]) -> tuple[str, str, str]:
-        if self._options[name].name in _BY_KEY:
+        if self._options[name].name in _PER_KEY_OPTIONS:
             old, new = _without(old, new), _without(new, old)
         return self._labels[name], "\n".join(old), "\n".join(new)
 
     def _lines(self, spec: Any, name: str) -> list[str] | None:
-        """Returns the value of a field as its option takes it, or None if a form cannot edit it."""
+        """Returns a field's value in its option's syntax, or None if a form cannot edit it."""
         if name == "config" and "unset-config" in self._options:
             return [
                 f"{component}:{key}={text}"
-                for component, each in sorted(spec.components.items())
-                for key, text in flattened(whole_numbers(MessageToDict(each.configuration)))
-                if _is_plain(key.replace(".", ""))
+                for component, component_spec in sorted(spec.components.items())
+                for key, text in flatten_config(
+                    whole_numbers(MessageToDict(component_spec.configuration))
+                )
+                if _is_plain_key(key.replace(".", ""))
             ]
         if name == "wave":
-            return list(map(_wave, spec.strategy.waves))
+            return list(map(_format_wave_line, spec.strategy.waves))
         if part := COMPONENT_FIELDS.get(str(self._options[name].name)):
-            parts = {key: getattr(each, part) for key, each in spec.components.items()}
+            parts = {
+                key: getattr(component_spec, part)
+                for key, component_spec in spec.components.items()
+            }
             return [f"{key}={text}" for key, text in sorted(parts.items()) if text]
-        if not (found := field_of(spec, self._options[name])):
+        if not (spec_field := field_of(spec, self._options[name])):
             return None
-        path, field = found
+        path, field = spec_field
         value = attrgetter(path)(spec)
         if isinstance(value, Mapping):
-            return [_item(key, str(value[key])) for key in sorted(value)]
+            return [_format_item(key, str(value[key])) for key in sorted(value)]
         if field.message_type:
             if field.message_type.name != "Duration":
                 return None
             return [format_exact_duration(seconds_of(value))] if value.ByteSize() else []
         items = list(filter(None, value if field.is_repeated else [value]))
         if field.enum_type:
-            return [plain(enum_name(field.enum_type, each)) for each in items]
+            return [plain(enum_name(field.enum_type, item)) for item in items]
         if field.is_repeated:
-            return [_item(str(each)) for each in items]
-        return ["yes" if each is True else " ".join(lines_of(str(each))) for each in items]
+            return [_format_item(str(item)) for item in items]
+        return ["yes" if item is True else " ".join(split_lines(str(item))) for item in items]
 
 
-def flattened(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yields the path and the value of each field of a configuration, as --config reads them.
+def flatten_config(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yields the path and value of each configuration field, in the syntax of --config.
 
-    A name that no path can say is in quotes.
+    Keys that are not valid path segments are quoted.
     """
     for name, value in sorted(document.items()):
-        key = prefix + (name if _is_plain(name) else json.dumps(name))
-        if isinstance(value, dict) and value and all(map(_is_plain, value)):
-            yield from flattened(value, f"{key}.")
+        key = prefix + (name if _is_plain_key(name) else json.dumps(name))
+        if isinstance(value, dict) and value and all(map(_is_plain_key, value)):
+            yield from flatten_config(value, f"{key}.")
         else:
-            yield key, _text(value)
+            yield key, _format_value(value)
 
 
 def _with_component(spec: Any, name: str, lines: list[str]) -> list[str]:
@@ -177,13 +210,13 @@ def _with_component(spec: Any, name: str, lines: list[str]) -> list[str]:
     if len(components := list(getattr(spec, "components", ()))) != 1:
         return lines
     if name == "version":
-        return [each if "=" in each else f"{components[0]}={each}" for each in lines]
+        return [line if "=" in line else f"{components[0]}={line}" for line in lines]
     if name == "config":
-        return [each if ":" in _key(each) else f"{components[0]}:{each}" for each in lines]
+        return [line if ":" in _line_key(line) else f"{components[0]}:{line}" for line in lines]
     return lines
 
 
-def _wave(wave: RolloutWave) -> str:
+def _format_wave_line(wave: RolloutWave) -> str:
     line = format_wave(wave)
     with suppress(BadInput):
         if read_wave(line) == wave:
@@ -191,14 +224,14 @@ def _wave(wave: RolloutWave) -> str:
     return f"{json.dumps(line)} {INEXACT}"
 
 
-def _item(*parts: str) -> str:
-    """Returns the line of an item of a list, or of a key and its value."""
+def _format_item(*parts: str) -> str:
+    """Formats a list item or key-value pair as one line, marked with `INEXACT` if it would not parse back exactly."""
     line = "=".join(parts)
-    is_exact = line.isprintable() and all(each == each.strip() for each in parts)
+    is_exact = line.isprintable() and all(part == part.strip() for part in parts)
     return line if is_exact and "=" not in "".join(parts[:-1]) else f"{json.dumps(line)} {INEXACT}"
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, str) and value.isprintable():
         if value.startswith(PREFIX):
             return SECRET
@@ -208,14 +241,14 @@ def _text(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
-def _is_plain(name: str) -> bool:
+def _is_plain_key(name: str) -> bool:
     return name.isprintable() and name == name.strip() != "" and not set(name) & set('.="')
 
 
-def _key(line: str) -> str:
+def _line_key(line: str) -> str:
     return line.partition("=")[0].strip()
 
 
 def _without(lines: Sequence[str], others: Sequence[str]) -> list[str]:
-    unwanted = set(others)
-    return [each for each in lines if each not in unwanted]
+    excluded = set(others)
+    return [line for line in lines if line not in excluded]

@@ -1,4 +1,4 @@
-"""Makes fields for people from the options of a command."""
+"""Generates form fields from a command's options."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import click
 from souverix.console import display
 from souverix.console.forms.action import Field
 
-#: A form with more fields than this folds away those that are not common.
-FEW_FIELDS = 5
+#: A form with more fields than this collapses the uncommon ones.
+COLLAPSE_THRESHOLD = 5
 
-_COMMON = {
+_COMMON_OPTIONS = {
     "component-type",
     "config",
     "drift-correction",
@@ -23,59 +23,74 @@ _COMMON = {
     "node-tag",
     "tag",
 }
-_COMMON |= {"digest", "filter", "version", "wave", "action"}
+_COMMON_OPTIONS |= {"digest", "filter", "version", "wave", "action"}
 
-#: Options that only help other options, or say again what another one says.
-_LEFT_OUT = {"etag", "key-holder", "no-upload", "reason", "selector", "unset", "unset-config"}
+#: Options that get no visible field, because they only support or duplicate other options.
+_OMITTED_OPTIONS = {
+    "etag",
+    "key-holder",
+    "no-upload",
+    "reason",
+    "selector",
+    "unset",
+    "unset-config",
+}
 
-#: Labels and hints, where the name or the help of an option would not do.
-_WORDS = {
-    "config": ("Configuration", "One value a line, such as sip:log.level=info. Do not enter secrets here."),
-    "config-mode": ("Other configurations", "Merge keeps the values that weaker policies give. Replace drops them."),
-    "digest": ("Digest", "Of its content, as sha256:…. Only the command line can upload the content."),
-    "enforced": ("Enforced", "Domains below cannot override it."),
-    "filter": ("Nodes", "A filter, such as tags:lab. Without one, it is for all nodes."),
+#: Labels and hints for options whose name or help text is unsuitable for a form.
+_LABELS_AND_HINTS = {
+    "config": ("Configuration", "One value per line, such as sip:log.level=info. Do not enter secrets here."),
+    "config-mode": ("Configuration mode", ("Merge keeps values from lower-precedence policies. Replace discards them.")),
+    "digest": ("Digest", "The content digest, as sha256:…. Use the command line to upload the content."),
+    "enforced": ("Enforced", "Subdomains cannot override an enforced policy."),
+    "filter": ("Node filter", "For example, tags:lab. Leave empty to select all nodes."),
     "gate": ("Enforcement", ""),
     "id": ("Name", ""),
-    "label": ("Labels", "One a line, such as site=harbour."),
-    "member": ("Who", "One a line: user:alice for a certificate, oidc:alice@corp or group:noc@corp for a sign-in."),
-    "min-battery": ("Least battery charge, in %", ""),
-    "node-tag": ("Only nodes with these tags", "One a line. Without any, it is for all nodes."),
-    "policy-version": ("Policy label", "Your own label for this state of the policy, such as v2.1."),
+    "label": ("Labels", "One per line, such as site=harbour."),
+    "member": ("Members", "One per line: user:alice (certificate), oidc:alice@corp or group:noc@corp (OIDC)."),
+    "min-battery": ("Minimum battery charge (%)", ""),
+    "node-tag": ("Node tags", ("Selects only nodes with these tags, one per line. Leave empty for all nodes.")),
+    "policy-version": ("Policy label", "Your own label for this version of the policy, such as v2.1."),
     "purl": ("Package URL", ""),
     "requires-online": ("Only while online", ""),
     "role": (
         "Role",
-        "A viewer reads. An operator also acts on nodes. A domain admin also sets policies and gives access.",
+        ("Viewers have read access. Operators can also manage nodes. Domain admins can also edit "
+"policies and grant access."),
     ),
-    "tag": ("Tags", "One a line."),
-    "updater": ("Added components", "One a line, with what updates it, such as redis=systemd."),
+    "tag": ("Tags", "One per line."),
+    "updater": ("Added components", "One component and its updater per line, such as redis=systemd."),
     "version": ("Versions", "One per line, such as sip=2.1.0."),
     "wave": ("Waves", "One per line: a percentage such as 10%, or a filter. The remaining nodes come last."),
 }  # fmt: skip
 
-#: Sentences of a help text that are about typing.
-_ABOUT_TYPING = re.compile(r"--|`|^Repeatable|^Replaces |^Kind of |\b(?!UTC)[A-Z]{3,}\b")
+#: Matches help sentences that describe command-line syntax.
+_CLI_SYNTAX = re.compile(r"--|`|^Repeatable|^Replaces |^Kind of |\b(?!UTC)[A-Z]{3,}\b")
 
 
-def fields_of(options: Mapping[str, click.Option]) -> list[Field]:
-    """Returns a field for each option that people need."""
-    options = {name: each for name, each in options.items() if name not in _LEFT_OUT}
+def build_fields(options: Mapping[str, click.Option]) -> list[Field]:
+    """Returns a form field for each option that is useful in a form."""
+    options = {name: option for name, option in options.items() if name not in _OMITTED_OPTIONS}
     fields = []
     for name, option in options.items():
-        label, hint = _WORDS.get(name, (name.replace("-", " ").capitalize(), ""))
+        label, hint = _LABELS_AND_HINTS.get(name, (name.replace("-", " ").capitalize(), ""))
         if not hint:
-            hint = prose(option.help or "")
+            hint = adapt_help_text(option.help or "")
             if option.multiple:
                 choices = ", ".join(getattr(option.type, "choices", ()))
-                hint += f" One a line, of: {choices}." if choices else " One a line."
-        is_rare = len(options) > FEW_FIELDS and name not in _COMMON and not option.required
+                hint += (
+                    f" One per line. Allowed values: {choices}." if choices else " One per line."
+                )
+        is_rare = (
+            len(options) > COLLAPSE_THRESHOLD
+            and name not in _COMMON_OPTIONS
+            and not option.required
+        )
         fields.append(Field(name, label, hint=hint, is_rare=is_rare))
     return fields
 
 
-def prose(help: str) -> str:
-    """Returns the first paragraph of a help text, without what is only true of a command line."""
-    text = display.sentence(" ".join(help.partition("\n\n")[0].split()))
+def adapt_help_text(help: str) -> str:
+    """Returns the first paragraph of a help text, without the sentences that apply only to the command line."""
+    text = display.humanize_message(" ".join(help.partition("\n\n")[0].split()))
     sentences = re.split(r"(?<=\.) ", re.sub(r"(?<!\w)'([^']*)'", r"“\1”", text))
-    return " ".join(s for s in sentences if not _ABOUT_TYPING.search(s) and "exit code" not in s)
+    return " ".join(s for s in sentences if not _CLI_SYNTAX.search(s) and "exit code" not in s)

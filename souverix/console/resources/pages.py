@@ -1,4 +1,4 @@
-"""The list of a kind of resource, the page of one resource, and the index of the kinds."""
+"""Generic resource pages: lists, details, and the index of resource kinds."""
 
 from __future__ import annotations
 
@@ -22,227 +22,268 @@ from souverix.cli.results import cell
 from souverix.client import AsyncClient, Refused, StatusCode
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
-from souverix.console.forms.action import denial_reason, denial_reasons
-from souverix.console.lists import Listing, paged, sliced
-from souverix.console.resources.actions import action_named
-from souverix.console.resources.editing import flattened
-from souverix.console.view import View
+from souverix.console.forms.action import get_denial_reason, get_denial_reasons
+from souverix.console.lists import Listing, fetch_page, paginate
+from souverix.console.resources.actions import build_resource_action
+from souverix.console.resources.editing import flatten_config
+from souverix.console.view import PageView
 from souverix.formatting import whole_numbers
 from souverix.v1 import domain_pb2
 
-#: The API orders by name. A list of at most this length is read whole for each page, and ordered here.
+#: The API sorts by name. Lists up to this length are fetched in full, so that the console can sort them by relevance.
 MAX_SORTED = 2000
 
-_IN_MENU = {entry[1:]: title for group in frame.MENU for entry, title in group.items()}
+_MENU_TITLES = {entry[1:]: title for group in frame.MENU for entry, title in group.items()}
 
-#: The actions that create kinds without a form create-KIND.
-_CREATED_BY = {"token": "add-node"}
+#: The create action for kinds that have no create-KIND form.
+_CREATE_ACTIONS = {"token": "add-node"}
 
-#: Headings and names of fields that would not be plain.
-_WORDS = {
+#: Display labels for CLI headings and API field names that would be unclear in the console.
+_LABELS = {
     "age": "written", "at": "controller", "last controller": "controller", "marks": "notes",
-    "binding": "name", "create time": "created", "subtree": "with those below",
-    "update principal": "written by", "update time": "written", "effective": "in force", "id": "name",
-    "min battery pct": "least battery charge, in %",
+    "binding": "name", "create time": "created", "subtree": "including subdomains",
+    "update principal": "updated by", "update time": "written", "effective": "effective", "id": "name",
+    "min battery pct": "minimum battery charge (%)",
 }  # fmt: skip
-#: What the heading of a page says already, or what is for programs.
-_NOT_SHOWN = {"conflicted_aspects", "domain", "etag", "id", "name", "spec", "SEMANTICS", "TERM"}
+#: Fields and columns that repeat the page heading or are only useful to API clients.
+_HIDDEN_FIELDS = {"conflicted_aspects", "domain", "etag", "id", "name", "spec", "SEMANTICS", "TERM"}
 
 
-class Button(NamedTuple):
-    """An action on a resource."""
+class ResourceButton(NamedTuple):
+    """A button for an action on a resource."""
 
     action: str
     title: str
-    #: Why the person may not, by domain.
+    #: Denial reasons for the domains in which the user does not have permission.
     denials: Mapping[str, str]
 
 
-async def show(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
-    """Returns the page at an address below that of a domain. Raises `ClientError`."""
+async def show_resources(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> PageView:
+    """Shows the resource index, list or detail page for a URL. Raises `ClientError` if it cannot be loaded."""
     domain, collection = path["domain"], path["collection"]
     pattern = f"domains/*/{collection}{'/*' if 'id' in path else ''}"
     if pattern == "domains/*/more":
-        return _index(domain)
-    for word, kind in all_resources().items():
+        return _show_index(domain)
+    for kind_name, kind in all_resources().items():
         if kind.names == pattern and kind.request_type("Get"):
             name = pattern.replace("*", "{}").format(domain, path.get("id"))
-            return await _show_one(client, word, domain, name)
-        if pattern == f"domains/*/{_entry(word)}":
-            return await _list(client, word, domain, query)
-    raise Refused(StatusCode.NOT_FOUND, "there is no such page", "", client.address)
+            return await _show_details(client, kind_name, domain, name)
+        if pattern == f"domains/*/{_path_segment(kind_name)}":
+            return await _show_list(client, kind_name, domain, query)
+    raise Refused(StatusCode.NOT_FOUND, "page not found", "", client.address)
 
 
-def _entry(word: str) -> str:
-    """Returns the address of a kind below that of a domain. A kind that each domain has once has no list."""
-    return KINDS[word][-1] if all_resources()[word].request_type("List") else word
+def _path_segment(kind_name: str) -> str:
+    """Returns a kind's URL path segment: its plural, or its singular if each domain has exactly one such resource."""
+    return KINDS[kind_name][-1] if all_resources()[kind_name].request_type("List") else kind_name
 
 
-def _title(word: str) -> str:
-    title = _IN_MENU.get(_entry(word)) or _entry(word).replace("-", " ").capitalize()
+def _kind_title(kind_name: str) -> str:
+    title = (
+        _MENU_TITLES.get(_path_segment(kind_name))
+        or _path_segment(kind_name).replace("-", " ").capitalize()
+    )
     return title.replace("Tpm", "TPM")
 
 
-def _index(domain: str) -> View:
-    kinds = {_entry(word): _title(word) for word in all_resources() if _entry(word) not in _IN_MENU}
-    return View("more", "More", {"domain": domain, "kinds": kinds}, (domain,), is_live=False)
+def _show_index(domain: str) -> PageView:
+    kinds = {
+        _path_segment(kind_name): _kind_title(kind_name)
+        for kind_name in all_resources()
+        if _path_segment(kind_name) not in _MENU_TITLES
+    }
+    return PageView("more", "More", {"domain": domain, "kinds": kinds}, (domain,), is_live=False)
 
 
-async def _list(client: AsyncClient, word: str, domain: str, query: Mapping[str, str]) -> View:
-    kind = all_resources()[word]
-    values: dict[str, Any] = {"kind": kind, "domain": domain, "entry": _entry(word)}
-    # Lists that can be narrowed to one node are linked from its card.
+async def _show_list(
+    client: AsyncClient, kind_name: str, domain: str, query: Mapping[str, str]
+) -> PageView:
+    kind = all_resources()[kind_name]
+    values: dict[str, Any] = {"kind": kind, "domain": domain, "entry": _path_segment(kind_name)}
+    # The node page links to these lists with a `node` parameter.
     node = query.get("node") if hasattr(kind.request("List"), "node") else ""
-    values["only"] = only = {"node": node} if node else {}
-    values["denial"] = await denial_reason(client, _method(kind, "List"), domain)
+    values["only"] = filters = {"node": node} if node else {}
+    values["denial"] = await get_denial_reason(client, _find_method(kind, "List"), domain)
     if not values["denial"]:
-        listing, reply = await _listing(client, kind, domain, only, query)
-        shown = {_domain_of(each) or domain for each in listing.rows}
+        listing, reply = await _fetch_listing(client, kind, domain, filters, query)
+        listed_domains = {_resource_domain(resource) or domain for resource in listing.rows}
         values |= {
             "listing": listing,
             "columns": {
-                _heading(name): source if isinstance(source, str) else ""
+                _format_heading(name): source if isinstance(source, str) else ""
                 for name, source in kind.columns.items()
-                if not isinstance(name, Wide) and name not in _NOT_SHOWN
+                if not isinstance(name, Wide) and name not in _HIDDEN_FIELDS
             },
-            "create": await _buttons(client, word, ["create"], domain, {domain}),
-            "buttons": await _buttons(client, word, ["edit", "delete"], domain, shown),
-            "domain_of": _domain_of,
-            "old": await _unreachable(client, domain, subtree=True),
+            "create": await _load_buttons(client, kind_name, ["create"], domain, {domain}),
+            "buttons": await _load_buttons(
+                client, kind_name, ["edit", "delete"], domain, listed_domains
+            ),
+            "domain_of": _resource_domain,
+            "old": await _list_unreachable_domains(client, domain, subtree=True),
             "above": {
-                each: await denial_reason(client, _method(kind, "List"), each)
-                for each in getattr(reply, "inherited_from", ())
+                ancestor: await get_denial_reason(client, _find_method(kind, "List"), ancestor)
+                for ancestor in getattr(reply, "inherited_from", ())
             },
         }
-    return View("resources", _title(word), values, (domain,))
+    return PageView("resources", _kind_title(kind_name), values, (domain,))
 
 
-async def _listing(
+async def _fetch_listing(
     client: AsyncClient,
     kind: Resource,
     domain: str,
-    only: Mapping[str, str],
+    filters: Mapping[str, str],
     query: Mapping[str, str],
 ) -> tuple[Listing, Any]:
-    """Returns a page of the list, and a reply of the API. Conflicts come first, then the domain's own, newest first."""
-    request = kind.request("List", domain=domain, include_subtree=True, **only)
+    """Returns a page of resources and the API response.
+
+    Where possible, conflicted resources come first, followed by the domain's own resources, newest first.
+    """
+    request = kind.request("List", domain=domain, include_subtree=True, **filters)
     fill(request, kind.reading)
-    columns = {_heading(name): partial(_cell, source) for name, source in kind.columns.items()}
+    columns = {
+        _format_heading(name): partial(_cell_value, source) for name, source in kind.columns.items()
+    }
     fields = kind.message.DESCRIPTOR.fields_by_name
-    time = next((each for each in ("update_time", "create_time") if each in fields), "")
-    if time and "domain" in fields:
+    time_field = next((name for name in ("update_time", "create_time") if name in fields), "")
+    if time_field and "domain" in fields:
         reply = await client.fetch_all(request, MAX_SORTED)
 
-        def relevance(each: Any) -> tuple[bool, bool, int]:
-            is_contested = bool(getattr(each, "conflicted_aspects", ()))
-            return is_contested, each.domain == domain, getattr(each, time).ToNanoseconds()
+        def relevance(resource: Any) -> tuple[bool, bool, int]:
+            has_conflict = bool(getattr(resource, "conflicted_aspects", ()))
+            return (
+                has_conflict,
+                resource.domain == domain,
+                getattr(resource, time_field).ToNanoseconds(),
+            )
 
         if not reply.next_page_token:
             rows = sorted(kind.resource_in(reply), key=relevance, reverse=True)
-            return sliced(rows, query, columns), reply
-    listing = await paged(client, request, query, columns)
+            return paginate(rows, query, columns), reply
+    listing = await fetch_page(client, request, query, columns)
     return listing, listing.reply
 
 
-async def _show_one(client: AsyncClient, word: str, domain: str, name: str) -> View:
-    kind = all_resources()[word]
+async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: str) -> PageView:
+    kind = all_resources()[kind_name]
     resource = kind.resource_in(await client.call(kind.get_request(name)))
     values = {
         "kind": kind,
         "domain": domain,
-        "entry": _entry(word),
+        "entry": _path_segment(kind_name),
         "resource": resource,
-        "declared": _rows(resource.spec) if hasattr(resource, "spec") else [],
-        "state": _rows(resource, *_NOT_SHOWN),
-        "buttons": await _buttons(client, word, ["edit", "delete"], domain, {domain}),
-        "old": await _unreachable(client, domain, subtree=False),
+        "declared": _field_rows(resource.spec) if hasattr(resource, "spec") else [],
+        "state": _field_rows(resource, *_HIDDEN_FIELDS),
+        "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
+        "old": await _list_unreachable_domains(client, domain, subtree=False),
     }
-    title = display.short_name(name) if kind.names.endswith("*") else _title(word)
-    return View("resource", title, values, (domain,))
+    title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
+    return PageView("resource", title, values, (domain,))
 
 
-async def _buttons(
-    client: AsyncClient, word: str, verbs: Sequence[str], top: str, domains: set[str]
-) -> list[Button]:
+async def _load_buttons(
+    client: AsyncClient, kind_name: str, verbs: Sequence[str], root: str, domains: set[str]
+) -> list[ResourceButton]:
     methods = {"create": ["Create"], "edit": ["Update"], "delete": ["Delete", "Revoke"]}
     buttons = []
     for verb in verbs:
-        name = (verb == "create" and _CREATED_BY.get(word)) or f"{verb}-{word}"
-        if action := ACTIONS.get(name) or action_named(name):
-            method = _method(all_resources()[word], *methods[verb])
-            denials = await denial_reasons(client, method, top, domains)
-            buttons.append(Button(name, action.title, denials))
+        name = (verb == "create" and _CREATE_ACTIONS.get(kind_name)) or f"{verb}-{kind_name}"
+        if action := ACTIONS.get(name) or build_resource_action(name):
+            method = _find_method(all_resources()[kind_name], *methods[verb])
+            denials = await get_denial_reasons(client, method, root, domains)
+            buttons.append(ResourceButton(name, action.title, denials))
     return buttons
 
 
-def _method(kind: Resource, *verbs: str) -> str:
-    """Returns the method of a kind that has one of these verbs, such as "PolicyService/ListPolicies"."""
-    requests = [kind.request_type(each) for each in verbs]
+def _find_method(kind: Resource, *verbs: str) -> str:
+    """Returns the kind's RPC method for one of `verbs`, such as "PolicyService/ListPolicies"."""
+    requests = [kind.request_type(verb) for verb in verbs]
     services = kind.message.DESCRIPTOR.file.services_by_name.values()
     return next(
-        f"{s.name}/{m.name}" for s in services for m in s.methods if m.input_type in requests
+        f"{service.name}/{method.name}"
+        for service in services
+        for method in service.methods
+        if method.input_type in requests
     )
 
 
-async def _unreachable(client: AsyncClient, domain: str, *, subtree: bool) -> list[Any]:
-    """Returns the topmost domains from which changes cannot arrive."""
+async def _list_unreachable_domains(
+    client: AsyncClient, domain: str, *, subtree: bool
+) -> list[Any]:
+    """Returns the unreachable domains, omitting any whose parent is also unreachable."""
     request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=subtree)
-    found = (
-        each for each in (await client.fetch_all(request)).domains if subtree or each.id == domain
+    candidates = (
+        candidate
+        for candidate in (await client.fetch_all(request)).domains
+        if subtree or candidate.id == domain
     )
-    old = {each.id: each for each in found if each.HasField("unreachable_since_time")}
-    return [each for each in old.values() if each.parent not in old]
+    unreachable_domains = {
+        candidate.id: candidate
+        for candidate in candidates
+        if candidate.HasField("unreachable_since_time")
+    }
+    return [
+        candidate
+        for candidate in unreachable_domains.values()
+        if candidate.parent not in unreachable_domains
+    ]
 
 
-def _domain_of(resource: Any) -> str:
+def _resource_domain(resource: Any) -> str:
     collection, id, *_ = resource.name.split("/")
     return str(id) if collection == "domains" else ""
 
 
-def _heading(name: str) -> str:
-    words = display.words(name.upper().replace(" ", "_"))
-    words = _WORDS.get(words, words)
+def _format_heading(name: str) -> str:
+    words = display.humanize_name(name.upper().replace(" ", "_"))
+    words = _LABELS.get(words, words)
     return words[0].upper() + words[1:]
 
 
-def _cell(source: str | Callable[[Any], object], resource: Any) -> object:
-    """Returns a time, a number or a text. Texts that people wrote stay as they are."""
+def _cell_value(source: str | Callable[[Any], object], resource: Any) -> object:
+    """Returns a cell's value as a timestamp, number or string. User-defined strings are left unchanged."""
     if callable(source):
-        return display.sentence(str(source(resource)))
+        return display.humanize_message(str(source(resource)))
     value = attrgetter(source)(resource)
     if isinstance(value, Timestamp):
         return value
     text = cell(resource, source)
-    if not isinstance(text, str):  # The word of an enum.
-        return display.words(text.plain)
+    if not isinstance(text, str):  # A styled enum value.
+        return display.humanize_name(text.plain)
     if type(value) is int:
         return value
-    return text if source.startswith("spec.") else display.sentence(text)
+    return text if source.startswith("spec.") else display.humanize_message(text)
 
 
-def _rows(message: Any, *left_out: str) -> list[tuple[str, Any]]:
-    """Returns the label and the value of each field that is set. A value is a text, a time, or further rows."""
+def _field_rows(message: Any, *omitted_fields: str) -> list[tuple[str, Any]]:
+    """Returns a (label, value) row for each field that is set. A value is a string, a timestamp or nested rows."""
     rows: list[tuple[str, Any]] = []
     for field, value in message.ListFields():
         if isinstance(value, Mapping) and field.is_repeated:
             entry = field.message_type.fields_by_name["value"]
-            values = [[(key, _value(entry, value[key])) for key in sorted(value)]]
+            values = [[(key, _display_value(entry, value[key])) for key in sorted(value)]]
         else:
-            values = [_value(field, each) for each in (value if field.is_repeated else [value])]
-        if field.name not in left_out:
-            label = _heading(field.name)
-            rows += [("" if at else label, each) for at, each in enumerate(filter(None, values))]
+            values = [
+                _display_value(field, item) for item in (value if field.is_repeated else [value])
+            ]
+        if field.name not in omitted_fields:
+            label = _format_heading(field.name)
+            rows += [
+                ("" if index else label, item) for index, item in enumerate(filter(None, values))
+            ]
     return rows
 
 
-def _value(field: Any, value: Any) -> Any:
+def _display_value(field: Any, value: Any) -> Any:
     if isinstance(value, Timestamp):
         return value
     if isinstance(value, Struct):
-        return list(flattened(whole_numbers(MessageToDict(value))))
+        return list(flatten_config(whole_numbers(MessageToDict(value))))
     if isinstance(value, Message) and not isinstance(value, Duration):
-        return _rows(value)
+        return _field_rows(value)
     text = format_scalar(field, value) or ""
     if field.enum_type:
-        return display.words(text)
-    return display.sentence(text) if field.name in ("reason", "token") else text
+        return display.humanize_name(text)
+    return display.humanize_message(text) if field.name in ("reason", "token") else text

@@ -1,4 +1,4 @@
-// Keeps a page up to date, says so when the console itself is unreachable, and shows times in the zone of the reader.
+// Polls for page updates, warns when the console server is unreachable, and adds local-time tooltips to timestamps.
 "use strict";
 
 const TICK_MS = 1000;
@@ -11,7 +11,8 @@ function localTimes(root) {
   }
 }
 
-// Builds made without npm lack htmx, and replace the whole content. This keeps open sections and the graph's position.
+// The fallback for builds without htmx. Replaces all content, but preserves open sections and the graph's scroll
+// position.
 function replaceContent(page, text) {
   const sections = () => [...page.querySelectorAll("details")];
   const title = (section) => section.querySelector("summary")?.textContent;
@@ -22,7 +23,7 @@ function replaceContent(page, text) {
   page.querySelector("#canvas")?.scrollTo(scrollLeft, scrollTop);
 }
 
-// Asks again and again, and holds no connection: a browser has only six to one host, for all of its windows.
+// Polls instead of streaming, because all tabs in a browser share six connections per host.
 async function follow(page) {
   let shown = "";
   for (;;) {
@@ -30,10 +31,11 @@ async function follow(page) {
     if (document.hidden) continue;
     try {
       const answer = await fetch(`${page.dataset.live}&shown=${shown}`, {signal: AbortSignal.timeout(MAX_SILENCE_MS)});
-      // Who may not see the page any more is told so by the page itself.
+      // The user has lost access. Reload to show the error or the sign-in page.
       if (answer.status === 403) return location.reload();
       const text = await answer.text();
-      // Rows must not move under somebody who is choosing among them. Without htmx, an update would also reset a form.
+      // Pause updates while the user is selecting rows. Without htmx, also pause while a form has focus, to keep its
+      // input.
       const isChoosing = page.querySelector(window.htmx ? "table :checked" : "table :checked, form :focus") !== null;
       document.body.classList.toggle("lost", !answer.ok);
       document.body.classList.toggle("choosing", isChoosing);
@@ -49,7 +51,7 @@ async function follow(page) {
   }
 }
 
-// Who looks back begins at the present, and changes only what differs. The field is in UTC.
+// Prefill an empty time picker with the current UTC time, so that the user only has to adjust it.
 document.addEventListener("focusin", ({target}) => {
   if (target.type === "datetime-local" && !target.value) target.value = new Date().toISOString().slice(0, 16);
 });

@@ -1,9 +1,9 @@
-// Zooms and drags the graph. The zoom is kept outside the part of the page that updates itself, and the view is stored
-// for the next page of the same graph.
+// Zooms and pans the graph. The zoom level is set on the root element so that it survives live updates, and the view is
+// saved in session storage so that it survives navigation within the graph.
 "use strict";
 {
   const MIN_ZOOM = 0.1, MAX_ZOOM = 3, STEP = 1.25;
-  // At first, the width fits if the text stays readable.
+  // Initially, fit the graph to the available width, within limits that keep the text readable.
   const MIN_FIRST_ZOOM = 0.75, MAX_FIRST_ZOOM = 1.2;
   const PADDING_PX = 14, DRAG_PX = 5;
   const canvas = () => document.getElementById("canvas");
@@ -17,7 +17,7 @@
     document.documentElement.style.setProperty("--graph-zoom", zoom);
   }
 
-  // The point at x and y of the window stays in its place; without one, the middle does.
+  // Zooms around the viewport point (x, y), which defaults to the centre of the canvas.
   function zoomBy(factor, x, y) {
     const frame = canvas().getBoundingClientRect(), picture = canvas().firstElementChild;
     x ??= frame.x + frame.width / 2;
@@ -36,7 +36,7 @@
     if (factor) zoomBy(factor);
   }
 
-  // An update can replace the canvas, so the document listens.
+  // Delegate events to the document, because a live update can replace the canvas.
   function on(type, handle, selector = "#canvas") {
     document.addEventListener(type, (event) => { if (event.target.closest?.(selector)) handle(event); }, {passive: false});
   }
@@ -73,9 +73,9 @@
 
   setZoom(view.zoom ?? clamp(share("width", canvas().clientWidth), MIN_FIRST_ZOOM, MAX_FIRST_ZOOM));
   canvas().scrollTo(view);
-  // The keyboard goes on where it was. Only folding moves things out of sight.
+  // Restore keyboard focus. Scroll only after expanding or collapsing, which can move the element out of view.
   document.getElementById(view.focus)?.focus({preventScroll: !view.focus.startsWith("fold/")});
-  // What was chosen in a list, or on another page, can be anywhere.
+  // Scroll to a vertex that was selected from a list or another page.
   const chosen = canvas().querySelector(".chosen .name")?.getBoundingClientRect(), frame = canvas().getBoundingClientRect();
   if (chosen && !view.focus) canvas().scrollBy(chosen.x - frame.x - frame.width / 3, chosen.y - frame.y - frame.height / 3);
   delete view.focus;

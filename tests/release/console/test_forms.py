@@ -24,7 +24,7 @@ from souverix.client import AsyncClient, BadInput, Context, Refused
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
 from souverix.console.pages import logs
-from souverix.console.routes import application
+from souverix.console.routes import create_app
 from souverix.settings.options import option
 from souverix.v1 import audit_pb2, enrollment_pb2, node_pb2, policy_pb2
 from tests.process.console.consoles import fields_in, text_of
@@ -265,7 +265,7 @@ async def test_a_new_resource_gets_its_list_and_its_form(
     server, tls = stage.credentials(HARBOUR_ADMIN)
     async with AsyncClient(Context(server=server, tls=tls)) as client:
         renderer = Renderer()
-        app = application(KeyAuthenticator(Console(client, renderer), renderer, "key"))
+        app = create_app(KeyAuthenticator(Console(client, renderer), renderer, "key"))
         async with httpx.AsyncClient(
             transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", follow_redirects=True
         ) as browser:

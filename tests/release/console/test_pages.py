@@ -10,9 +10,9 @@ import httpx
 import pytest
 
 from controller.features.attention.catalogue import KINDS
-from souverix.console.display import label
+from souverix.console.display import enum_label
 from souverix.console.lists import PAGE_SIZE
-from souverix.console.pages.attention import STEPS, step_of
+from souverix.console.pages.attention import NEXT_STEPS, next_step_link
 from souverix.v1 import attention_pb2, audit_pb2, command_pb2, conflict_pb2, node_pb2
 from tests.process.console.consoles import text_of
 from tests.process.console.stage import (
@@ -197,15 +197,15 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
     for kind in KINDS.values():
         assert "here" in kind.title.format(id="here", domain="here").split()
         item = attention_pb2.AttentionItem(kind=kind.number, domain=HARBOUR)
-        name, is_of_nodes = label(item, "kind"), kind.group.startswith("{count} nodes")
-        assert is_of_nodes or name in STEPS, f"{name} has no button"
+        name, is_of_nodes = enum_label(item, "kind"), kind.group.startswith("{count} nodes")
+        assert is_of_nodes or name in NEXT_STEPS, f"{name} has no button"
         names.add(name)
         item.resource = f"nodes/{SICK}" if is_of_nodes else resources.get(name, HERE[1:])
-        addresses.add(step_of(item, HERE).address)
+        addresses.add(next_step_link(item, HERE).address)
         item.examples.extend([item.resource] * 2)
         item.resource, item.next_step = HERE[1:], kind.group_step.format(domain=HARBOUR)
-        addresses.add(step_of(item, HERE).address)
-    assert names >= STEPS.keys()
+        addresses.add(next_step_link(item, HERE).address)
+    assert names >= NEXT_STEPS.keys()
     browser = stage.http(HARBOUR_ADMIN)
     for address in addresses:
         # A form without its node asks the controller nothing, and so leaves no refusal in the audit log.

@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from souverix.client import AsyncClient, Context, Refused, StatusCode
 from souverix.console import live
-from souverix.console.app import MAX_CONCURRENT_LOADS, Console, Renderer, local_address
+from souverix.console.app import MAX_CONCURRENT_LOADS, Console, Renderer, sanitize_local_url
 from souverix.v1 import conflict_pb2
 
 CONFLICTS = "/domains/global/conflicts"
@@ -26,15 +26,15 @@ async def update(console: Console, page: str = CONFLICTS) -> str:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "WAIT_S", 60)
-    monkeypatch.setattr(live, "KEEP_S", 60)
+    monkeypatch.setattr(live, "IDLE_TTL_S", 60)
 
 
 @pytest.mark.parametrize(
     "address", ["//evil.example", "/\\evil.example", "/\t/evil.example", "/\n\\evil.example", "x:"]
 )
 def test_the_way_back_does_not_lead_to_another_host(address: str) -> None:
-    assert local_address(address) == "/"
-    assert local_address(CONFLICTS) == CONFLICTS
+    assert sanitize_local_url(address) == "/"
+    assert sanitize_local_url(CONFLICTS) == CONFLICTS
 
 
 async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,8 @@ from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
 from souverix.console.login_codes import LoginCodes
-from souverix.console.routes import application
-from souverix.console.sessions import Sessions
+from souverix.console.routes import create_app
+from souverix.console.sessions import SessionStore
 from souverix.console.sign_in import SignInAuthenticator
 
 
@@ -17,7 +17,7 @@ async def test_a_browser_can_open_two_consoles() -> None:
     renderer, fleets = Renderer(), {"http://127.0.0.1:1001": "one", "http://127.0.0.1:1002": "two"}
     mounts: dict[str, httpx.AsyncBaseTransport | None] = {
         url: httpx.ASGITransport(
-            application(
+            create_app(
                 KeyAuthenticator(
                     Console(AsyncClient(Context(server="127.0.0.1:1")), renderer), renderer, key
                 )
@@ -35,10 +35,10 @@ async def test_a_browser_can_open_two_consoles() -> None:
 
 async def test_a_shared_console_can_be_at_an_address_of_ipv6() -> None:
     url, renderer, context = "https://[::1]:8443", Renderer(), Context(server="127.0.0.1:1")
-    sessions = Sessions(None, context, renderer, session_s=3600)
+    sessions = SessionStore(None, context, renderer, session_s=3600)
     authenticator = SignInAuthenticator(url, None, LoginCodes(context), sessions, renderer)
     async with httpx.AsyncClient(
-        transport=httpx.ASGITransport(application(authenticator))
+        transport=httpx.ASGITransport(create_app(authenticator))
     ) as browser:
         assert "Sign in" in (await browser.get(url)).text
         assert (await browser.get("https://[::2]:8443")).status_code == 400

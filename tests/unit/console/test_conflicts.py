@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from souverix.console.pages.audit import format_value
-from souverix.console.pages.conflicts import Row, compare
+from souverix.console.pages.conflicts import ConflictRow, compare
 from souverix.v1 import conflict_pb2
 
 
-def rows(*values: Any, aspect: str = "policy") -> list[Row]:
+def rows(*values: Any, aspect: str = "policy") -> list[ConflictRow]:
     return compare(conflict_pb2.Conflict(aspect=aspect, values=[{"value": v} for v in values]))
 
 
 def test_fields_that_differ_in_any_value_come_first() -> None:
     assert rows({"a": 0, "b": {"c": 1}}, {"a": 0, "b": {"c": 1}}, {"a": 0}) == [
-        Row("b.c", ("1", "1", None), differs=True),
-        Row("a", ("0", "0", "0"), differs=False),
+        ConflictRow("b.c", ("1", "1", None), differs=True),
+        ConflictRow("a", ("0", "0", "0"), differs=False),
     ]
 
 

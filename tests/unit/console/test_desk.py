@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from souverix.client import AsyncClient, BadInput, ClientError, Context
-from souverix.console.desk import Desk
+from souverix.console.desk import FormHandler
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import enrollment_pb2, node_pb2, policy_pb2
 
@@ -38,7 +38,9 @@ class Controller(AsyncClient):
 
 
 async def opened(action: str, **form: str) -> Any:
-    answer: Any = await Desk(Controller()).answer(action, {"back": "/", **form}, is_sent=False)
+    answer: Any = await FormHandler(Controller()).answer(
+        action, {"back": "/", **form}, is_sent=False
+    )
     return answer.view.values
 
 
@@ -90,7 +92,7 @@ async def test_a_label_of_two_lines_does_not_become_two_labels() -> None:
 
 
 async def test_the_same_form_with_other_values_is_no_repetition() -> None:
-    desk = Desk(controller := Controller())
+    desk = FormHandler(controller := Controller())
     for node in ("a", "a", "b"):
         form = {"domain": "d", "node": node, "form_id": "1", "back": "/"}
         form["previewed"] = (await opened("add-node", **form))["sheet"]["previewed"]

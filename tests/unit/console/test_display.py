@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.console.display import format_percent, sentence
-from souverix.console.pages.heat_map import drifting, shade
+from souverix.console.display import format_percent, humanize_message
+from souverix.console.pages.heat_map import count_drifting, shade
 from souverix.v1 import domain_pb2
 
 
@@ -19,14 +19,14 @@ def test_a_share_is_none_or_all_only_if_that_is_so(part: int, shown: str) -> Non
 
 def test_a_sentence_of_the_api_loses_what_is_for_machines() -> None:
     said = "nodes/n1 is EDGE_CACHED since 2026-01-01T10:00:00+02:00."
-    assert sentence(said) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
+    assert humanize_message(said) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
 
 
 @pytest.mark.parametrize(
     "text", ['"LIVE"', "stage=LIVE", "/srv/nodes/n1", "HTTP_PROXY", "2026-13-45T10:00"]
 )
 def test_data_in_a_sentence_stays(text: str) -> None:
-    assert sentence(text) == text
+    assert humanize_message(text) == text
 
 
 def test_shades_tell_shares_apart() -> None:
@@ -35,9 +35,9 @@ def test_shades_tell_shares_apart() -> None:
 
 def test_kinds_of_drift_are_unknown_at_a_controller_that_does_not_count_them() -> None:
     domain = domain_pb2.Domain(summary={"drift": {"node_count": 5, "drifting_node_count": 2}})
-    assert (drifting(domain, "any"), drifting(domain, "software")) == (2, None)
+    assert (count_drifting(domain, "any"), count_drifting(domain, "software")) == (2, None)
 
 
 def test_only_numbers_of_nodes_get_separators_in_a_sentence() -> None:
-    shown = sentence("82754 of 100000 nodes, port 8443, zone-1000 nodes")
+    shown = humanize_message("82754 of 100000 nodes, port 8443, zone-1000 nodes")
     assert shown == "82,754 of 100,000 nodes, port 8443, zone-1000 nodes"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.console.pages.domains import unusual
+from souverix.console.pages.domains import describe_anomalies
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2
 
 
@@ -16,7 +16,7 @@ def test_only_numbers_above_the_usual_ones_are_marked() -> None:
         modes=modes, drift=drift_pb2.DriftSums(drifting_node_count=12)
     )
     domain = domain_pb2.Domain(summary=summary)
-    assert unusual(domain) == []  # Too little was measured.
+    assert describe_anomalies(domain) == []  # Too little was measured.
     domain.usual_node_counts.drifting_node_count = 12
     domain.usual_node_counts.absent_node_count = 40
-    assert unusual(domain) == ["1,200 nodes are absent, usually at most 40"]
+    assert describe_anomalies(domain) == ["1,200 nodes are absent, usually at most 40"]

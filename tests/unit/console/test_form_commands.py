@@ -18,12 +18,12 @@ from souverix.cli.kinds import all_resources
 from souverix.client import AsyncClient, BadInput, ClientError, Context, WaitedTooLong
 from souverix.console.catalog import ACTIONS
 from souverix.console.forms import running
-from souverix.console.forms.action import Action, Field
+from souverix.console.forms.action import Field, FormAction
 from souverix.console.forms.command_line import CommandLine
-from souverix.console.resources.actions import action_named
+from souverix.console.resources.actions import build_resource_action
 
 _NAMES = [f"{verb}-{word}" for word in all_resources() for verb in ("create", "edit", "delete")]
-FORMS = {name: action for name in _NAMES if (action := action_named(name))} | ACTIONS
+FORMS = {name: action for name in _NAMES if (action := build_resource_action(name))} | ACTIONS
 
 
 class Offline(AsyncClient):
@@ -60,11 +60,11 @@ async def test_no_field_of_any_form_opens_a_file(
             for value in values + [f"@{marker}", f"--file={marker}"] * (name in line.fields):
                 with suppress(ClientError):
                     if (runs := line.runs({**valid, name: [value]})) != line.runs(valid):
-                        await running.run(client, line, runs, {})
+                        await running.run_command(client, line, runs, {})
             assert str(marker) not in opened, (action.command, name)
     # The same watch does see a file that a command reads.
     with suppress(ClientError):
-        await running.run(
+        await running.run_command(
             client, CommandLine(FORMS["create-policy"]), {"": ["a/b", f"--file={marker}"]}, {}
         )
     assert str(marker) in opened
@@ -75,13 +75,13 @@ async def test_no_field_of_any_form_opens_a_file(
 )
 def test_a_form_cannot_have_an_option_of_the_host(name: str) -> None:
     with pytest.raises(TypeError, match=name):
-        CommandLine(Action("", "", "create policy {name}", [Field(name)]))
+        CommandLine(FormAction("", "", "create policy {name}", [Field(name)]))
 
 
 @pytest.mark.parametrize("command", ["edit policy", "create image", "bundle import", "get nodes"])
 def test_a_form_cannot_run_a_command_that_needs_the_host_or_has_no_dry_run(command: str) -> None:
     with pytest.raises(TypeError):
-        CommandLine(Action("", "", f"{command} {{name}}"))
+        CommandLine(FormAction("", "", f"{command} {{name}}"))
 
 
 @pytest.mark.parametrize("name", ["--server=x", "nodes/--server=x", "nodes/ -h"])
@@ -93,7 +93,7 @@ def test_a_name_cannot_become_an_option(name: str) -> None:
 async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "MAX_RUN_S", 0)
     with pytest.raises(WaitedTooLong):
-        await running.run(
+        await running.run_command(
             Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {}
         )
 
@@ -102,7 +102,7 @@ async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPat
 async def test_only_a_write_that_times_out_has_an_unknown_outcome(write_id: str) -> None:
     client = AsyncMock(call=AsyncMock(side_effect=TimeoutError))
     with pytest.raises(WaitedTooLong) as failure:
-        await running.run(client, CommandLine(FORMS["ping"]), {"a": ["a"]}, {}, write_id)
+        await running.run_command(client, CommandLine(FORMS["ping"]), {"a": ["a"]}, {}, write_id)
     assert failure.value.outcome_unknown == bool(write_id)
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from souverix.console.pages.graph.fleet import Fleet
-from souverix.console.pages.graph.layout import TITLE, Layout, Shape, open_at_first
+from souverix.console.pages.graph.fleet import FleetGraph
+from souverix.console.pages.graph.layout import TITLE, GraphLayout, Shape, default_expanded_domains
 from souverix.v1 import domain_pb2, graph_pb2
 
 
@@ -56,8 +56,8 @@ def covers(shape: Shape, left: int, top: int, right: int, bottom: int) -> bool:
 
 @pytest.mark.parametrize(("regions", "zones"), [(1, 2), (2, 50), (10, 9), (1, 100)])
 def test_each_domain_is_shown_and_nothing_is_drawn_over_a_text(regions: int, zones: int) -> None:
-    fleet = Fleet(*replies(regions, zones))
-    layout = Layout(fleet, open_at_first(fleet) | {"zone-1"})
+    fleet = FleetGraph(*replies(regions, zones))
+    layout = GraphLayout(fleet, default_expanded_domains(fleet) | {"zone-1"})
     assert {shape.name for shape in layout.shapes} >= {each.name for each in fleet.domains.values()}
     for one, other in combinations(layout.shapes, 2):
         assert not covers(one, other.x, other.y, other.right, other.y + TITLE), (one, other)
@@ -68,11 +68,11 @@ def test_each_domain_is_shown_and_nothing_is_drawn_over_a_text(regions: int, zon
 
 
 def test_a_thousand_domains_begin_with_their_regions_folded() -> None:
-    assert open_at_first(Fleet(*replies(20, 50))) == {"global"}
+    assert default_expanded_domains(FleetGraph(*replies(20, 50))) == {"global"}
 
 
 def test_folded_domains_have_one_line_for_each_type_with_the_health_of_all() -> None:
-    layout = Layout(Fleet(*replies(1, 2)), {"global", "region-0"})
+    layout = GraphLayout(FleetGraph(*replies(1, 2)), {"global", "region-0"})
     assert [(flow.start, flow.end, flow.health) for flow in layout.flows] == [
         ("domains/zone-0", "domains/zone-1", "degraded"),
         ("domains/zone-1", "domains/zone-0", "unknown"),
@@ -83,5 +83,5 @@ def test_folded_domains_have_one_line_for_each_type_with_the_health_of_all() -> 
 def test_a_controller_that_was_never_heard_is_not_syncing() -> None:
     domains, graph = replies(1, 2)
     domains[-1].as_of_time.seconds = 1
-    syncs = Fleet(domains, graph).syncs
+    syncs = FleetGraph(domains, graph).syncs
     assert (syncs["zone-0"].words, syncs["zone-1"].words) == ("never heard", "syncing")

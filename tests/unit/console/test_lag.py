@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 from markupsafe import Markup
 
-from souverix.console.pages.charts import trend
-from souverix.console.pages.lag import LagPeriod, LagView, periods
+from souverix.console.pages.charts import draw_time_series
+from souverix.console.pages.lag import LagPeriod, LagView, iter_periods
 from souverix.formatting import format_whole_duration
 from souverix.v1 import domain_pb2
 
@@ -29,7 +29,7 @@ def _at(minute: float) -> datetime:
 def test_minutes_that_were_not_measured_are_a_period_without_values() -> None:
     reply = domain_pb2.GetDomainLagResponse(points=[_lag(2, 0, 0), _lag(3, 0, 0), _lag(7, 61)])
     reply.interval.FromSeconds(60)
-    assert list(periods(reply, BEGIN_S, BEGIN_S + 7 * 60 + 30)) == [
+    assert list(iter_periods(reply, BEGIN_S, BEGIN_S + 7 * 60 + 30)) == [
         LagPeriod(_at(0), _at(2), None, None),
         LagPeriod(_at(2), _at(4), 0, 0),
         LagPeriod(_at(4), _at(7), None, None),
@@ -40,13 +40,13 @@ def test_minutes_that_were_not_measured_are_a_period_without_values() -> None:
 def test_a_minute_that_has_just_begun_is_not_shown_as_missing() -> None:
     reply = domain_pb2.GetDomainLagResponse(points=[_lag(0, 0)])
     reply.interval.FromSeconds(60)
-    (shown,) = periods(reply, BEGIN_S, BEGIN_S + 62)
+    (shown,) = iter_periods(reply, BEGIN_S, BEGIN_S + 62)
     assert shown.end == _at(1)
 
 
 def test_a_chart_shows_values_in_scale_and_gaps_as_gaps() -> None:
     parts = [(_at(0), _at(5), 0), (_at(5), _at(10), 30), (_at(10), _at(20), None)]
-    chart = trend(parts, (60, 300), format_whole_duration, 45)
+    chart = draw_time_series(parts, (60, 300), format_whole_duration, 45)
     assert "at most 30s" in chart
     assert '<rect class="done" x="250.0" y="50.0" width="250.0" height="50.0">' in chart
     assert '<rect class="left" x="500.0" y="0.0" width="500.0" height="100.0">' in chart

@@ -9,40 +9,40 @@ from urllib.parse import parse_qsl
 import pytest
 
 from souverix.client import AsyncClient, BadInput, Context
-from souverix.console.lists import PAGE_SIZE, Listing, export, sliced
-from souverix.console.pages.nodes import page_of_nodes
-from souverix.console.view import View
+from souverix.console.lists import PAGE_SIZE, Listing, export_csv, paginate
+from souverix.console.pages.nodes import fetch_node_page
+from souverix.console.view import PageView
 from souverix.v1 import node_pb2
 
 
 async def exported(listing: Listing) -> list[list[str]]:
-    response: Any = export(View("", "", {"rows": listing}), "page", "rows")
+    response: Any = export_csv(PageView("", "", {"rows": listing}), "page", "rows")
     text = "".join([part async for part in response.body_iterator])
     return list(csv.reader(text.splitlines(keepends=True)))
 
 
 def test_the_pages_have_each_row_once_and_keep_the_order() -> None:
     rows = range(2 * PAGE_SIZE + 1)
-    pages = [sliced(rows, {"order": "age"}, {})]
+    pages = [paginate(rows, {"order": "age"}, {})]
     while (last := pages[-1]).next_page:
-        pages.append(sliced(rows, dict(parse_qsl(last.address(last.next_page)[1:])), {}))
+        pages.append(paginate(rows, dict(parse_qsl(last.address(last.next_page)[1:])), {}))
     assert [row for page in pages for row in page.rows] == list(rows)
     assert {(page.total, page.address()) for page in pages} == {(len(rows), "?order=age")}
 
 
 def test_a_list_that_has_become_shorter_shows_its_last_page() -> None:
-    assert list(sliced(range(PAGE_SIZE + 1), {"page": "500"}, {}).rows) == [PAGE_SIZE]
+    assert list(paginate(range(PAGE_SIZE + 1), {"page": "500"}, {}).rows) == [PAGE_SIZE]
 
 
 @pytest.mark.parametrize("page", ["-1", "x", ".token"])
 def test_a_page_that_no_link_names_is_refused(page: str) -> None:
     with pytest.raises(BadInput, match="no such page"):
-        sliced([], {"page": page}, {})
+        paginate([], {"page": page}, {})
 
 
 async def test_no_exported_text_is_a_formula() -> None:
     formulas = ["=1+1", "+1", "-1", "@A1", "\t=1", "\r=1"]
-    rows = await exported(sliced([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
+    rows = await exported(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
     assert rows == [["Text"], *([f"'{each}"] for each in formulas), ["-1"], ['a,"b"\n=1']]
 
 
@@ -56,5 +56,5 @@ async def test_a_long_export_of_nodes_has_an_order_in_which_none_moves() -> None
             return node_pb2.ListNodesResponse(total_size=2000, next_page_token=token)
 
     client = Many(Context(server="127.0.0.1:1"))
-    await exported(await page_of_nodes(client, "d", "", {"export": "page", "order": "health"}))
+    await exported(await fetch_node_page(client, "d", "", {"export": "page", "order": "health"}))
     assert orders == {""}

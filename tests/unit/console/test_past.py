@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.console.past import in_present, keep_time
+from souverix.console.past import apply_point_in_time, live_view_url
 
 AT = "2026-12-24T08:00"
 KEPT = "at=2026-12-24T08%3A00"
@@ -24,12 +24,12 @@ KEPT = "at=2026-12-24T08%3A00"
     ],
 )  # fmt: skip
 def test_the_time_is_kept_and_actions_are_off(given: str, expected: str) -> None:
-    assert keep_time(given, AT) == expected
+    assert apply_point_in_time(given, AT) == expected
 
 
 def test_the_way_back_keeps_everything_else() -> None:
     assert (
-        in_present(f"/domains/a/nodes?filter=id+%3D+n1&at={AT}")
+        live_view_url(f"/domains/a/nodes?filter=id+%3D+n1&at={AT}")
         == "/domains/a/nodes?filter=id+%3D+n1"
     )
-    assert in_present(f"/?at={AT}") == "/"
+    assert live_view_url(f"/?at={AT}") == "/"

@@ -11,20 +11,20 @@ import pytest
 from souverix.client import Context
 from souverix.console import sessions
 from souverix.console.app import Renderer
-from souverix.console.oidc import Provider, Tokens
-from souverix.console.sessions import Sessions
+from souverix.console.oidc import OidcClient, UserTokens
+from souverix.console.sessions import SessionStore
 
 
-def signed_in(person: str, token: str = "", life_s: float = 600) -> Tokens:
-    return Tokens(token, "", person, person, time.time() + life_s)
+def signed_in(person: str, token: str = "", life_s: float = 600) -> UserTokens:
+    return UserTokens(token, "", person, person, time.time() + life_s)
 
 
 @pytest.fixture
-def open_sessions() -> Sessions:
-    return Sessions(None, Context(server="127.0.0.1:1"), Renderer(), session_s=3600)
+def open_sessions() -> SessionStore:
+    return SessionStore(None, Context(server="127.0.0.1:1"), Renderer(), session_s=3600)
 
 
-async def test_a_console_belongs_to_one_person(open_sessions: Sessions) -> None:
+async def test_a_console_belongs_to_one_person(open_sessions: SessionStore) -> None:
     keys = [await open_sessions.begin(signed_in(person)) for person in ("alice", "alice", "bob")]
     hers, hers_too, his = [await open_sessions.console_of(key) for key in keys]
     assert hers is hers_too
@@ -32,7 +32,7 @@ async def test_a_console_belongs_to_one_person(open_sessions: Sessions) -> None:
 
 
 async def test_a_console_uses_the_newest_token_of_those_who_are_signed_in(
-    open_sessions: Sessions,
+    open_sessions: SessionStore,
 ) -> None:
     await open_sessions.begin(signed_in("alice", "a.b.old"))
     newer = await open_sessions.begin(signed_in("alice", "a.b.new", life_s=700))
@@ -46,7 +46,7 @@ async def test_a_console_uses_the_newest_token_of_those_who_are_signed_in(
 
 
 async def test_the_oldest_session_ends_when_there_are_too_many(
-    open_sessions: Sessions, monkeypatch: pytest.MonkeyPatch
+    open_sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
     keys = [await open_sessions.begin(signed_in(person)) for person in ("alice", "bob", "carol")]
@@ -54,7 +54,7 @@ async def test_the_oldest_session_ends_when_there_are_too_many(
 
 
 async def test_one_person_cannot_sign_out_the_others(
-    open_sessions: Sessions, monkeypatch: pytest.MonkeyPatch
+    open_sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS_PER_USER", 2)
     people = ("alice", "mallory", "mallory", "mallory")
@@ -66,17 +66,17 @@ async def test_one_person_cannot_sign_out_the_others(
 async def test_nobody_waits_for_the_provider_while_the_token_is_valid(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    answer: asyncio.Future[Tokens] = asyncio.get_running_loop().create_future()
+    answer: asyncio.Future[UserTokens] = asyncio.get_running_loop().create_future()
     asked = []
 
-    async def renew(_: Provider, tokens: Tokens) -> Tokens:
+    async def renew(_: OidcClient, tokens: UserTokens) -> UserTokens:
         asked.append(tokens.token)
         return await answer
 
-    monkeypatch.setattr(Provider, "renew", renew)
+    monkeypatch.setattr(OidcClient, "renew", renew)
     async with httpx.AsyncClient() as http:
-        provider = Provider(http, "http://127.0.0.1:1", "console", "", "")
-        open_sessions = Sessions(provider, Context(server="127.0.0.1:1"), Renderer(), 3600)
+        provider = OidcClient(http, "http://127.0.0.1:1", "console", "", "")
+        open_sessions = SessionStore(provider, Context(server="127.0.0.1:1"), Renderer(), 3600)
         old = signed_in("alice", "a.b.old")._replace(refresh_token="again")
         key = await open_sessions.begin(old)
         later_s = time.time() + 500

@@ -1,1 +1,1 @@
-"""The fleet state graph: what it holds, where that is drawn, and its page."""
+"""The fleet state graph: its data model, layout and page."""

@@ -1,4 +1,4 @@
-"""The domains and the grouped graph of the API, joined for one page."""
+"""Combines the API's domain list and grouped graph into the data model for the graph page."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, graph_pb2
 
-#: The word for each health, the worst first.
+#: Labels for edge health states, worst first.
 HEALTHS: dict[int, str] = {
     graph_pb2.EDGE_HEALTH_STATE_DOWN: "down",
     graph_pb2.EDGE_HEALTH_STATE_DEGRADED: "degraded",
@@ -18,7 +18,7 @@ HEALTHS: dict[int, str] = {
     graph_pb2.EDGE_HEALTH_STATE_OK: "healthy",
 }
 
-#: The word for each type of edge that has a health.
+#: Labels for the edge types that have a health state.
 TYPES: dict[int, str] = {
     graph_pb2.EDGE_TYPE_SIGNALING: "signalling",
     graph_pb2.EDGE_TYPE_MEDIA: "media",
@@ -26,45 +26,45 @@ TYPES: dict[int, str] = {
     graph_pb2.EDGE_TYPE_CONTROL: "control",
 }
 
-_SYNC_WORDS = {"healthy": "syncing", "degraded": "catching up", "down": "no link"}
+_SYNC_LABELS = {"healthy": "syncing", "degraded": "catching up", "down": "disconnected"}
 
 
-class Sync(NamedTuple):
-    """The link from a domain's controller to the one above. `health` is one of `HEALTHS`, or "idle"."""
+class SyncLink(NamedTuple):
+    """The sync link from a domain's controller to its parent controller. `health` is a `HEALTHS` label or "idle"."""
 
     above: str
     health: str
     words: str
-    #: Since when it is down or unknown.
+    #: When the link became unreachable, if it is down or its state is unknown.
     since: Timestamp
 
 
-class Fleet:
-    """A domain and those below it. Vertices are given by their names, domains by their ids."""
+class FleetGraph:
+    """The graph of a domain's subtree. Vertices are identified by resource name, and domains by ID."""
 
     def __init__(
         self, domains: Sequence[domain_pb2.Domain], graph: graph_pb2.GetGroupedGraphResponse
     ) -> None:
         self.top = domains[0]
-        self.domains = {each.id: each for each in domains}
+        self.domains = {domain.id: domain for domain in domains}
         self.children: defaultdict[str, list[domain_pb2.Domain]] = defaultdict(list)
         for domain in domains[1:]:
             self.children[domain.parent].append(domain)
-        self.vertices = {each.name: each for each in graph.vertices}
-        #: The domain whose controller signs for each domain.
+        self.vertices = {vertex.name: vertex for vertex in graph.vertices}
+        #: Maps each domain to its trust domain, whose controller signs for it.
         self.trust: dict[str, str] = {}
-        #: The edge from each group, relay and controller to what controls it.
+        #: The control edge from each node group, relay and controller to its upstream relay or controller.
         self.uplinks: dict[str, graph_pb2.Edge] = {}
         self.declared: list[graph_pb2.Edge] = []
         for edge in graph.edges:
-            start = start_of(edge)
+            start = edge_source(edge)
             if edge.type == graph_pb2.EDGE_TYPE_TRUST:
-                self.trust[id_of(start)] = id_of(edge.to)
+                self.trust[vertex_id(start)] = vertex_id(edge.to)
             elif edge.declared:
                 self.declared.append(edge)
             else:
                 self.uplinks[start] = edge
-        #: The groups of each domain by their relay, which is empty for those without one.
+        #: Node groups by domain and then by relay. Directly connected groups are under the empty key.
         self.groups: defaultdict[str, dict[str, list[str]]] = defaultdict(dict)
         for name, edge in self.uplinks.items():
             by_relay = self.groups[self.vertices[name].domain]
@@ -74,16 +74,16 @@ class Fleet:
                 by_relay.setdefault(edge.to if edge.to.startswith("nodes/") else "", []).append(
                     name
                 )
-        self.syncs = {each.id: sync for each in domains if (sync := self._sync(each))}
+        self.syncs = {domain.id: sync for domain in domains if (sync := self._sync(domain))}
 
     def home(self, name: str) -> str:
-        """Returns the domain of a vertex; of a domain, itself. It is empty if it is not known."""
+        """Returns the ID of a vertex's domain, or an empty string if unknown. A domain vertex maps to its own ID."""
         if name.startswith("domains/"):
-            return id_of(name)
+            return vertex_id(name)
         return self.vertices[name].domain if name in self.vertices else ""
 
     def around(self, name: str) -> list[str]:
-        """Returns a vertex, and the domains of this page that contain it, the innermost first."""
+        """Returns a vertex's name, followed by the names of its enclosing domains from innermost to outermost."""
         names, domain = [name], self.home(name)
         while domain in self.domains:
             names.append(f"domains/{domain}")
@@ -91,55 +91,57 @@ class Fleet:
         return names
 
     def title(self, name: str) -> str:
-        """Returns what a vertex is called."""
+        """Returns a vertex's display name."""
         if name.startswith("groups/"):
             return self.vertices[name].group.component_type or "Nodes"
-        return id_of(name)
+        return vertex_id(name)
 
     def controller(self, domain: domain_pb2.Domain) -> str:
-        """Returns the vertex of a domain's controller; empty if that of the domain above serves it too."""
+        """Returns the name of a domain's controller vertex, or an empty string if it has no controller of its own."""
         name = f"controllers/{domain.authority.record.controller}"
-        above = self.domains.get(domain.parent)
-        is_shared = above and above.authority.record.controller == id_of(name)
+        parent = self.domains.get(domain.parent)
+        is_shared = parent and parent.authority.record.controller == vertex_id(name)
         return name if name in self.vertices and not is_shared else ""
 
     def above(self) -> str:
-        """Returns the controller above the topmost domain; empty if there is none."""
+        """Returns the name of the controller upstream of the graph's root domain, or an empty string if there
+        is none.
+        """
         if self.top.id in self.syncs:
             return self.syncs[self.top.id].above
         controllers = (name for name in self.vertices if name.startswith("controllers/"))
         return next((name for name in controllers if self.home(name) not in self.domains), "")
 
-    def _sync(self, domain: domain_pb2.Domain) -> Sync | None:
+    def _sync(self, domain: domain_pb2.Domain) -> SyncLink | None:
         edge = self.uplinks.get(self.controller(domain))
         if edge is None:
             return None
-        health, since = health_of(edge), edge.health.unreachable_since_time
+        health, since = edge_health(edge), edge.health.unreachable_since_time
         modes = (domain.controller_mode, self.vertices[edge.to].mode)
         if not domain.HasField("as_of_time"):
-            return Sync(edge.to, "unknown", "never heard", Timestamp())
+            return SyncLink(edge.to, "unknown", "never synced", Timestamp())
         if health == "healthy" and connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED in modes:
-            return Sync(edge.to, "idle", "between syncs", since)
+            return SyncLink(edge.to, "idle", "between syncs", since)
         if health == "down" and domain.authority.record.sync.mode == authority_pb2.SYNC_MODE_MANUAL:
-            return Sync(edge.to, "idle", "no manual sync", since)
-        return Sync(edge.to, health, _SYNC_WORDS.get(health, health), since)
+            return SyncLink(edge.to, "idle", "not synced", since)
+        return SyncLink(edge.to, health, _SYNC_LABELS.get(health, health), since)
 
 
-def id_of(name: str) -> str:
-    """Returns the id in the name of a vertex."""
+def vertex_id(name: str) -> str:
+    """Returns the ID from a vertex name."""
     return name.partition("/")[2]
 
 
-def start_of(edge: graph_pb2.Edge) -> str:
-    """Returns the start of an edge. The name of its field is a keyword."""
+def edge_source(edge: graph_pb2.Edge) -> str:
+    """Returns an edge's `from` field, which needs `getattr` because its name is a Python keyword."""
     return str(getattr(edge, "from"))
 
 
-def health_of(edge: graph_pb2.Edge | None) -> str:
-    """Returns the word for the health of an edge. Without an edge, it is unknown."""
+def edge_health(edge: graph_pb2.Edge | None) -> str:
+    """Returns an edge's health label, or "unknown" if `edge` is None."""
     return HEALTHS.get(edge.health.state if edge else 0, "unknown")
 
 
-def worst_first(edges: Iterable[graph_pb2.Edge]) -> list[graph_pb2.Edge]:
-    """Sorts edges by their health."""
-    return sorted(edges, key=lambda edge: [*HEALTHS.values()].index(health_of(edge)))
+def sort_by_health(edges: Iterable[graph_pb2.Edge]) -> list[graph_pb2.Edge]:
+    """Sorts edges by health, worst first."""
+    return sorted(edges, key=lambda edge: [*HEALTHS.values()].index(edge_health(edge)))

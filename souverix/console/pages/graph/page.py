@@ -1,4 +1,6 @@
-"""The page of the graph. Its address says what is folded, chosen and overlaid, so all this works without a script."""
+"""The graph page. Its view state (expanded domains, selection, overlay) is in the URL, so it works without
+JavaScript.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +11,32 @@ from urllib.parse import urlencode
 
 from souverix.client import AsyncClient
 from souverix.console.display import parse_time
-from souverix.console.pages.domains import site_of
+from souverix.console.pages.domains import get_site
 from souverix.console.pages.graph.fleet import (
     HEALTHS,
     TYPES,
-    Fleet,
-    health_of,
-    id_of,
-    start_of,
-    worst_first,
+    FleetGraph,
+    edge_health,
+    edge_source,
+    sort_by_health,
+    vertex_id,
 )
-from souverix.console.pages.graph.layout import LETTER, Layout, open_at_first
-from souverix.console.view import View
+from souverix.console.pages.graph.layout import CHAR_WIDTH, GraphLayout, default_expanded_domains
+from souverix.console.view import PageView
 from souverix.v1 import domain_pb2, graph_pb2
 
 
 async def show_graph(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> View:
-    """Draws a domain and all below it, and tells what fails with the chosen vertex."""
-    name, past, chosen = path["domain"], parse_time(query.get("at", "")), query.get("chosen", "")
-    site, listed, graph = await asyncio.gather(
-        site_of(client),
+) -> PageView:
+    """Shows the graph of a domain's subtree, and the impact if the selected vertex fails."""
+    name, past, selected_vertex = (
+        path["domain"],
+        parse_time(query.get("at", "")),
+        query.get("chosen", ""),
+    )
+    site, list_reply, graph = await asyncio.gather(
+        get_site(client),
         client.fetch_all(
             domain_pb2.ListDomainsRequest(
                 domain=name,
@@ -41,74 +47,92 @@ async def show_graph(
         ),
         client.call(
             graph_pb2.GetGroupedGraphRequest(
-                domain=name, include_subtree=True, failing_vertex=chosen, as_of_time=past
+                domain=name, include_subtree=True, failing_vertex=selected_vertex, as_of_time=past
             )
         ),
     )
-    if not listed.domains:
-        return View("empty", name, {"past": past})
-    fleet = Fleet(listed.domains, graph)
-    opened = (open_at_first(fleet) | _ids(query, "open")) - _ids(query, "folded") | {name}
-    layout = Layout(fleet, opened)
+    if not list_reply.domains:
+        return PageView("empty", name, {"past": past})
+    fleet = FleetGraph(list_reply.domains, graph)
+    expanded = (default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
+        query, "folded"
+    ) | {name}
+    layout = GraphLayout(fleet, expanded)
     overlay = "trust" if query.get("overlay") == "trust" else "authority"
-    masters = {each.id: each.authority.record.master_of_record for each in listed.domains}
-    owners = fleet.trust if overlay == "trust" else masters
-    faults = [
+    masters_of_record = {
+        domain.id: domain.authority.record.master_of_record for domain in list_reply.domains
+    }
+    owners = fleet.trust if overlay == "trust" else masters_of_record
+    unhealthy_edges = [
         edge
         for edge in (*fleet.uplinks.values(), *fleet.declared)
-        if health_of(edge) != "healthy" and (edge.declared or start_of(edge).startswith("nodes/"))
+        if edge_health(edge) != "healthy"
+        and (edge.declared or edge_source(edge).startswith("nodes/"))
     ]
-    broken = {d: sync for d, sync in fleet.syncs.items() if sync.health not in ("healthy", "idle")}
-    troubled = [*map(start_of, faults), *(f"domains/{domain}" for domain in broken)]
+    unhealthy_syncs = {
+        domain_id: sync
+        for domain_id, sync in fleet.syncs.items()
+        if sync.health not in ("healthy", "idle")
+    }
+    unhealthy_vertices = [
+        *map(edge_source, unhealthy_edges),
+        *(f"domains/{domain}" for domain in unhealthy_syncs),
+    ]
     values = {
         "past": past,
         "site": site,
         "fleet": fleet,
         "graph": graph,
         "layout": layout,
-        "chosen": chosen,
-        "affected": {layout.shown(each.vertex) for each in graph.impacts},
-        "losing": {(layout.shown(each.vertex), each.edge_type) for each in graph.impacts},
-        "connections": worst_first(
+        "chosen": selected_vertex,
+        "affected": {layout.shown(impact.vertex) for impact in graph.impacts},
+        "losing": {(layout.shown(impact.vertex), impact.edge_type) for impact in graph.impacts},
+        "connections": sort_by_health(
             edge
             for edge in fleet.declared
-            if chosen in (*fleet.around(start_of(edge)), *fleet.around(edge.to))
+            if selected_vertex in (*fleet.around(edge_source(edge)), *fleet.around(edge.to))
         ),
-        "faults": faults,
-        "broken": broken,
-        "hiding": {shown for each in troubled if (shown := layout.shown(each)) != each},
+        "faults": unhealthy_edges,
+        "broken": unhealthy_syncs,
+        "hiding": {
+            visible_vertex
+            for vertex in unhealthy_vertices
+            if (visible_vertex := layout.shown(vertex)) != vertex
+        },
         "overlay": overlay,
         "owners": owners,
         "area": query.get("area"),
-        "address": partial(_address, query),
-        "toggled": partial(_toggled, query, opened),
-        "fit": _fit,
-        "health_of": health_of,
-        "id_of": id_of,
+        "address": partial(_page_url, query),
+        "toggled": partial(_toggle_url, query, expanded),
+        "fit": _truncate_middle,
+        "health_of": edge_health,
+        "id_of": vertex_id,
         "HEALTHS": HEALTHS,
         "TYPES": TYPES,
     }
-    return View("graph", "Graph", values, (fleet.top.id,))
+    return PageView("graph", "Graph", values, (fleet.top.id,))
 
 
-def _ids(query: Mapping[str, str], key: str) -> set[str]:
+def _parse_ids(query: Mapping[str, str], key: str) -> set[str]:
     return set(query.get(key, "").split())
 
 
-def _address(query: Mapping[str, str], **changes: str) -> str:
-    """Returns the address of this page with other parameters. `keep_time` adds a past time."""
+def _page_url(query: Mapping[str, str], **changes: str) -> str:
+    """Returns this page's URL with changed parameters. It omits `at`, which `apply_point_in_time` adds later."""
     parameters = {**query, **changes, "at": ""}
     return "?" + urlencode({key: value for key, value in parameters.items() if value}, safe="/")
 
 
-def _toggled(query: Mapping[str, str], opened: set[str], domain: str) -> str:
-    """Returns the address that folds an open domain, or opens a folded one."""
-    ids = {key: _ids(query, key) - {domain} for key in ("open", "folded")}
-    ids["folded" if domain in opened else "open"].add(domain)
-    return _address(query, **{key: " ".join(sorted(each)) for key, each in ids.items()})
+def _toggle_url(query: Mapping[str, str], expanded: set[str], domain: str) -> str:
+    """Returns the URL that collapses an expanded domain or expands a collapsed one."""
+    ids = {key: _parse_ids(query, key) - {domain} for key in ("open", "folded")}
+    ids["folded" if domain in expanded else "open"].add(domain)
+    return _page_url(
+        query, **{key: " ".join(sorted(domain_ids)) for key, domain_ids in ids.items()}
+    )
 
 
-def _fit(text: str, width: int) -> str:
-    """Shortens a text to a width in pixels. Names often differ only at their end, so that stays."""
-    half = int(width / LETTER) // 2
+def _truncate_middle(text: str, width: int) -> str:
+    """Truncates text to `width` pixels. The middle is removed, because names often differ only at the end."""
+    half = int(width / CHAR_WIDTH) // 2
     return text if len(text) <= 2 * half + 1 else f"{text[:half]}…{text[-half:]}"

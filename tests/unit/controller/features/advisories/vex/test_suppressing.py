@@ -17,7 +17,7 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex import api
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
-from souverix.console.resources.actions import action_named
+from souverix.console.resources.actions import build_resource_action
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
@@ -303,5 +303,5 @@ async def test_the_commands(root: Controller, tmp_path: Path) -> None:
 
 
 def test_the_console_has_no_form_that_needs_a_file() -> None:
-    assert action_named("create-vex-document") is None
-    assert action_named("create-exemption") is not None
+    assert build_resource_action("create-vex-document") is None
+    assert build_resource_action("create-exemption") is not None
