@@ -1,15 +1,23 @@
-"""The core: how controllers agree.
+"""The replication core: the state and the rules by which controllers converge.
 
-It holds pure state and pure decisions.
+A controller builds its state by replaying its event log:
 
-A controller's state is built by replaying its event log:
+    Commit -> FederationState.apply -> AppliedCommit
 
-    Commit -> State.apply -> changes
+A local write goes through a `Proposal`, which stages events in the controller's own streams, signs them and serializes
+them as one commit. Events received from peers go through the same proposal, so local and replicated events share one
+log and one order. `SyncSession` compares the stream positions of two controllers and exchanges the missing events.
 
-A local write goes through a `Proposal` on that state. The proposal reads through an overlay, drafts events into the
-controller's own streams, signs them and returns the bytes of one commit. Runs of events from peers go through the same
-proposal, so local writes and received runs share one log and one order. `Session` compares the positions of two
-controllers, sends the missing events as frames, and turns received frames into runs for a proposal.
+This package does no I/O, reads no clock and generates no random numbers. The *driver* (the controller process or the
+simulation) supplies those inputs and carries out the results.
 
-Nothing here does I/O, reads a clock, or generates random numbers or ids. Drivers pass these in and make no decisions.
+Terms used throughout the package:
+
+- A *subject* is a resource, such as "nodes/edge-7". An *aspect* is a part of a subject that is written as a unit, such
+  as its desired state. A *key* is one aspect of one subject in one domain.
+- An *origin* is a writer: a controller and the *incarnation* of its log. A restore starts a new incarnation.
+- A *stream* is the hash-chained sequence of events from one origin, in one domain and *lane* (control, state, telemetry
+  or audit).
+- A *run* is a batch of consecutive events from one stream. Its *seal* is the writer's signature over the hash chain.
+- A *commit* is one entry in a controller's log, identified by its *offset*. It can contain runs from many streams.
 """

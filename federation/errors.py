@@ -1,10 +1,10 @@
-"""Errors of the core, grouped by who must act. `controller/errors/status.py` maps them to gRPC status codes."""
+"""Replication errors, grouped by who must act. `controller/errors/status.py` maps them to gRPC status codes."""
 
 from __future__ import annotations
 
 
 class FederationError(Exception):
-    """Base class of the core's errors. `reason` is a stable UPPER_SNAKE name; `metadata` holds details."""
+    """Base class for replication errors. `reason` is a stable UPPER_SNAKE code, and `metadata` carries details."""
 
     reason = "FEDERATION_ERROR"
 
@@ -24,26 +24,26 @@ class InvalidWrite(CallerError):
 
 
 class InvalidField(InvalidWrite):
-    """One field of the request is wrong. The message begins with the field's name."""
+    """A request field is invalid. The message starts with the field name."""
 
     def __init__(self, field: str, problem: str, **metadata: str) -> None:
         super().__init__(f"{field} {problem}", field=field, **metadata)
 
 
 class NotFound(CallerError):
-    """The subject does not exist here."""
+    """The resource does not exist on this controller."""
 
     reason = "NOT_FOUND"
 
 
 class AlreadyExists(CallerError):
-    """The id is already in use."""
+    """The ID is already in use."""
 
     reason = "ALREADY_EXISTS"
 
 
 class EtagMismatch(CallerError):
-    """The caller has not seen the current value. It must read again and then decide."""
+    """The resource has changed since the caller read it. The caller must read it again before retrying."""
 
     reason = "ETAG_MISMATCH"
 
@@ -55,19 +55,19 @@ class RequestIdReused(CallerError):
 
 
 class WrongState(CallerError):
-    """The subject's state does not allow the request."""
+    """The request is not allowed in the resource's current state."""
 
     reason = "FAILED_PRECONDITION"
 
 
-class KeyNotInForce(WrongState):
-    """The controller's signing key may sign nothing now."""
+class SigningKeyNotActive(WrongState):
+    """The controller currently cannot sign events, so it cannot accept writes."""
 
     reason = "SIGNING_KEY_NOT_ACTIVE"
 
 
-class AutonomyLacking(WrongState):
-    """The controller is cut off from its parent, and may not decide this alone."""
+class InsufficientAutonomy(WrongState):
+    """The controller is disconnected from its parent, and its autonomy settings do not permit the operation."""
 
     reason = "AUTONOMY_INSUFFICIENT"
 
@@ -84,8 +84,8 @@ class NotVerified(WrongState):
     reason = "VERSION_NOT_VERIFIED"
 
 
-class AboveSeverityLimit(WrongState):
-    """A release has a vulnerability above the limit of the domain. Take another release, or create an exemption."""
+class SeverityLimitExceeded(WrongState):
+    """A release has a vulnerability above the domain's severity limit. Use another release or add an exemption."""
 
     reason = "SEVERITY_LIMIT_EXCEEDED"
 
@@ -96,25 +96,25 @@ class AuthorityError(FederationError):
     reason = "NOT_MASTER_OF_RECORD"
 
 
-class OutOfReach(AuthorityError):
-    """The domain is neither the controller's own domain nor in its subtree."""
+class DomainOutOfScope(AuthorityError):
+    """The domain is outside the controller's subtree."""
 
     reason = "DOMAIN_OUT_OF_SCOPE"
 
 
 class PeerError(FederationError):
-    """A peer violated the protocol. The session ends."""
+    """A peer violated the sync protocol, so the session must be closed."""
 
     reason = "PEER_PROTOCOL_ERROR"
 
 
 class CorruptStore(FederationError):
-    """Data stored beside the log cannot be read. It is rebuilt from the log."""
+    """Data derived from the event log is unreadable and must be rebuilt from the log."""
 
     reason = "CORRUPT_STORE"
 
 
 class CorruptLog(FederationError):
-    """The log contradicts itself. An operator must investigate."""
+    """The event log is inconsistent. An operator must investigate."""
 
     reason = "CORRUPT_LOG"

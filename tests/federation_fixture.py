@@ -18,8 +18,8 @@ from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
-from federation.rules.root_succession import genesis_message, succeed
-from federation.state.state import Applied, State
+from federation.rules.root_succession import genesis_message, sign_succession
+from federation.state.state import Applied, FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -98,7 +98,9 @@ class MemoryController:
         self.signer = Ed25519Signer.generate()
         self.identity = Identity(name, domain, incarnation)
         self.root_chain = root_chain
-        self.state = State(name, Ed25519Verifier(), root_signer.public_key, root_chain=root_chain)
+        self.state = FederationState(
+            name, Ed25519Verifier(), root_signer.public_key, root_chain=root_chain
+        )
         self.clock = HybridClock()
         self.now_ms = START_MS
         self.commits: list[event_pb2.Commit] = []
@@ -169,12 +171,12 @@ class MemoryController:
         spec = policy_pb2.PolicySpec(version=version)
         return self.submit(lambda p: p.write(domain, subject, POLICY, spec, **claims))
 
-    def replayed(self) -> State:
+    def replayed(self) -> FederationState:
         """Returns a new state, rebuilt from the bytes of the log, as after a restart."""
         known_invalidations = KnownInvalidations()
         for _ in range(MAX_REPLAYS):
             root_key = self.root_signer.public_key
-            state = State(
+            state = FederationState(
                 self.name, Ed25519Verifier(), root_key, known_invalidations, self.root_chain
             )
             for commit in self.commits:
@@ -189,7 +191,7 @@ class MemoryController:
         """Replaces the root key. `old` is the present one, by default the first."""
         roots = self.state.keys.roots
         old = old or self.root_signer
-        self.state_succession(succeed(roots.successions, roots.genesis_hash, old, new))
+        self.state_succession(sign_succession(roots.successions, roots.genesis_hash, old, new))
 
     def state_succession(
         self, succession: signing_key_pb2.RootSuccession, domain: str = ROOT

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
 from federation.storage.restoring import restore
@@ -20,16 +20,16 @@ class MemoryStore:
         self.parts: dict[str, bytes] = {}
         self.loads = 0
         self._dirty: set[tuple[str, str]] = set()
-        self._state: State | None = None
+        self._state: FederationState | None = None
         self._recorder: CheckpointRecorder | None = None
 
-    def follow(self, state: State) -> None:
+    def follow(self, state: FederationState) -> None:
         """Starts with an empty state."""
         self._state = state
         self._recorder = CheckpointRecorder(state)
         state.table.attach(self)
 
-    def restored(self, fresh: State) -> State:
+    def restored(self, fresh: FederationState) -> FederationState:
         """Fills a new state from the store, and follows it from then on."""
         numbers = restore(fresh, self.parts)
         for domain, subject in self.rows:
@@ -40,7 +40,7 @@ class MemoryStore:
         self._dirty.clear()
         return fresh
 
-    def record_commit(self, applied: Applied) -> None:
+    def record_commit(self, applied: AppliedCommit) -> None:
         """Takes note of a commit."""
         assert self._recorder is not None
         self._recorder.record_commit(applied)
@@ -79,7 +79,7 @@ class MemoryStore:
         }
 
 
-def contents(state: State) -> dict[str, object]:
+def contents(state: FederationState) -> dict[str, object]:
     """Returns the content of a state in a form that can be compared."""
     return {
         "table": dict(state.table.items()),

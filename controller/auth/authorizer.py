@@ -23,7 +23,7 @@ from controller.auth.scope import (
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 
 #: Maximum number of domains or roles listed in an error message.
 MAX_LISTED_DOMAINS = 5
@@ -54,7 +54,12 @@ class Authorizer:
     """Enforces RBAC for one controller. `admins` are the principals that the configuration makes fleet-admins."""
 
     def __init__(
-        self, state: State, own_domain: str, admins: Iterable[str] = (), *, enforced: bool = False
+        self,
+        state: FederationState,
+        own_domain: str,
+        admins: Iterable[str] = (),
+        *,
+        enforced: bool = False,
     ) -> None:
         self._state = state
         self._own_domain = own_domain
@@ -204,7 +209,7 @@ class Authorizer:
         where = (
             f"in domain {domain}"
             if domain
-            else "somewhere"
+            else "in at least one domain"
             if is_anywhere
             else "for the requested resource"
         )

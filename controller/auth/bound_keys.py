@@ -8,7 +8,7 @@ from controller.auth.active_calls import ClientRejected
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import encode_ec_point, read_binding_record
 from controller.fleet.revocation.entries import Revocations
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.certificates import parse_pem
 from souverix.trust.errors import Reason
 from souverix.trust.identity import Kind
@@ -21,7 +21,7 @@ class KeyNotBound(ClientRejected):
         super().__init__(grpc.StatusCode.UNAUTHENTICATED, "KEY_NOT_BOUND", message)
 
 
-def check_bound_key(state: State, client: ClientIdentity) -> None:
+def check_bound_key(state: FederationState, client: ClientIdentity) -> None:
     """Raises `KeyNotBound` if the client certificate does not match the node's TPM binding.
 
     Relay certificates are checked too, because a relay can act as the node with the same name.
@@ -47,7 +47,9 @@ def check_bound_key(state: State, client: ClientIdentity) -> None:
         )
 
 
-def check_tpm_client(state: State, revocations: Revocations, client: ClientIdentity) -> None:
+def check_tpm_client(
+    state: FederationState, revocations: Revocations, client: ClientIdentity
+) -> None:
     """Checks a client against its node's TPM binding and the revocations for that TPM.
 
     Renewal keeps the key, and a TPM can re-enroll, so whoever has the TPM may own certificates that no revocation

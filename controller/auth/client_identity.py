@@ -31,8 +31,8 @@ from controller.fleet.revocation.targets import Issued, issued_along
 from controller.fleet.trust import Withdrawn, chain_above, trust_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
-from federation.state.retirement import why_retired
-from federation.state.state import Applied, State
+from federation.state.retirement import retirement_message
+from federation.state.state import Applied, FederationState
 from souverix.trust.certificates import (
     check_issued,
     fingerprint,
@@ -117,7 +117,7 @@ class CertificateAuthenticator:
     def __init__(
         self,
         credentials: ReloadedCredentials,
-        state: State,
+        state: FederationState,
         now: Callable[[], datetime] = utc_now,
         moves: Sequence[PastMove] = (),
         awaits_own_grant: Callable[[], bool] = lambda: False,
@@ -236,7 +236,7 @@ class CertificateAuthenticator:
             check(client)
 
     def _check_not_retired(self, domain: str) -> None:
-        if message := why_retired(self._state, domain):
+        if message := retirement_message(self._state, domain):
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
             )
@@ -371,7 +371,7 @@ class CertificateAuthenticator:
             withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
-            ca_status = "withdrawn" if withdrawn_ca.stolen_ms is None else "stolen"
+            ca_status = "withdrawn" if withdrawn_ca.stolen_ms is None else "compromised"
             raise CertificateRefused(
                 Reason.WITHDRAWN,
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
@@ -453,7 +453,7 @@ def identity_scope(identity: VerifiedIdentity | None = None) -> Iterator[None]:
         _IDENTITY.reset(token)
 
 
-def published_cas(state: State, domain: str) -> list[x509.Certificate]:
+def published_cas(state: FederationState, domain: str) -> list[x509.Certificate]:
     """Returns the CAs published for a domain by its ancestors, excluding certificates for any other domain."""
     trust = trust_of(state, domain)
     return [] if trust is None else list(trust.certificates)

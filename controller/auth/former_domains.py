@@ -10,7 +10,7 @@ from cryptography import x509
 from controller.auth.identities import ClientIdentity
 from controller.config.moved import PastMove
 from controller.fleet.trust import DomainTrust, Withdrawn, trust_of
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import identity_of, issuer_among, key_hash_of
@@ -24,7 +24,7 @@ class FormerDomains:
     A successor domain keeps its predecessor's CA key, so old certificates remain valid for as long as that key does.
     """
 
-    def __init__(self, state: State, own_domain: str, moves: Sequence[PastMove]) -> None:
+    def __init__(self, state: FederationState, own_domain: str, moves: Sequence[PastMove]) -> None:
         self._state = state
         self._own_domain = own_domain
         tls_moves = [move for move in moves[-MAX_NOTICES:] if move.notice]

@@ -12,7 +12,7 @@ from typing import Any
 from controller.auth.identities import ClientIdentity
 from federation.events.chain import Signer
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 
 #: The metadata key for a proof. The value is the signature followed by the key ID.
 METADATA_KEY = "souverix-key-proof-bin"
@@ -39,7 +39,7 @@ def extract_proofs(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
     return tuple(value for key, value in metadata if key == METADATA_KEY)[:MAX_PROOFS]
 
 
-def has_valid_key_proof(state: State, client: ClientIdentity) -> bool:
+def has_valid_key_proof(state: FederationState, client: ClientIdentity) -> bool:
     """Returns whether a controller has signed its certificate with its active signing key."""
     controller, keys = client.identity.name, state.keys
     stream = StreamId(client.domain, Origin(controller, _LAST_INCARNATION), Lane.CONTROL)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import MethodDescriptor
 
 from controller.fleet.facts import home_of
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import options_pb2
 
 #: Placeholder for the domain of a resource that this controller does not know.
@@ -76,7 +76,7 @@ def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
 
 
 def affected_domains(
-    scope: ScopeRule, request: Any, state: State, own_domain: str, within: str = ""
+    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, within: str = ""
 ) -> set[str]:
     """Returns the domains that a request acts on. The set is empty for `ANYWHERE` and for a list of all domains.
 
@@ -139,13 +139,15 @@ def updated_resource(request: Any) -> Any:
     return getattr(request, request.DESCRIPTOR.fields_by_number[1].name)
 
 
-def find_root_domain(state: State, own_domain: str) -> str:
+def find_root_domain(state: FederationState, own_domain: str) -> str:
     """Returns the highest known ancestor of this controller's domain, or that domain itself if none is known."""
     path = state.authority.path_of(own_domain)
     return path[0] if path else own_domain
 
 
-def _resource_domains(name: str, state: State, own_domain: str, within: str = "") -> set[str]:
+def _resource_domains(
+    name: str, state: FederationState, own_domain: str, within: str = ""
+) -> set[str]:
     kind, _, rest = name.partition("/")
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
@@ -159,7 +161,7 @@ def _node_name(node: str) -> str:
     return node if node.startswith("nodes/") else f"nodes/{node}"
 
 
-def _parent_domain(request: Any, state: State, own_domain: str) -> str:
+def _parent_domain(request: Any, state: FederationState, own_domain: str) -> str:
     """Returns the parent of the domain that a request creates, retires or reconfigures."""
     fields = request.DESCRIPTOR.fields_by_name
     if "spec" in fields and "name" not in fields:
@@ -170,7 +172,7 @@ def _parent_domain(request: Any, state: State, own_domain: str) -> str:
     return (record.parent or domain) if record is not None else UNKNOWN_DOMAIN
 
 
-def _batch_domains(items: Any, state: State, own_domain: str, within: str) -> set[str]:
+def _batch_domains(items: Any, state: FederationState, own_domain: str, within: str) -> set[str]:
     domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
@@ -180,7 +182,7 @@ def _batch_domains(items: Any, state: State, own_domain: str, within: str) -> se
     return domains or {own_domain}
 
 
-def _target_domains(targets: Any, state: State, own_domain: str) -> set[str]:
+def _target_domains(targets: Any, state: FederationState, own_domain: str) -> set[str]:
     domains = {targets.domain} if targets.domain else set()
     for node in targets.nodes:
         domains |= _resource_domains(_node_name(node), state, own_domain)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from controller.config.sections import ControllerConfig
 from controller.config.upstream import SyncSection
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import enum_field_name
 from souverix.v1 import authority_pb2
 
@@ -23,24 +23,28 @@ class ConfigMismatch(NamedTuple):
     next_step: str
 
 
-def find_config_mismatches(config: ControllerConfig, state: State) -> list[ConfigMismatch]:
+def find_config_mismatches(
+    config: ControllerConfig, state: FederationState
+) -> list[ConfigMismatch]:
     """Returns the settings whose configured values differ from the event log."""
     domain = config.controller.domain
     record = state.authority.records.get(domain)
     if config.sync is None or record is None or not record.parent:
         return []
-    configured_strategy, recorded_strategy = (
+    in_file, in_log = (
         _format_section(config.sync),
         _format_strategy(record.sync),
     )
-    if configured_strategy == recorded_strategy:
+    if in_file == in_log:
         return []
     advice = (
         "the event log takes precedence, so remove the [sync] section"
         if record.sync.overrides_settings
         else f"the file takes precedence until you set a strategy with `souverixctl set authority {domain} --sync`"
     )
-    message = f"[sync] is {configured_strategy} in the configuration file, but {recorded_strategy} in the event log; {advice}"
+    message = (
+        f"[sync] is {in_file} in the configuration file, but {in_log} in the event log; {advice}"
+    )
     return [ConfigMismatch("sync", message, f"souverixctl get authority {domain}")]
 
 

@@ -61,7 +61,7 @@ _CORE_ERROR_CODES: tuple[tuple[type[core.FederationError], grpc.StatusCode], ...
     (core.EtagMismatch, Code.ABORTED),
     (core.RequestIdReused, Code.INVALID_ARGUMENT),
     (core.WrongState, Code.FAILED_PRECONDITION),
-    (core.OutOfReach, Code.PERMISSION_DENIED),
+    (core.DomainOutOfScope, Code.PERMISSION_DENIED),
     (core.AuthorityError, Code.FAILED_PRECONDITION),
     (core.PeerError, Code.INVALID_ARGUMENT),
     (core.FederationError, Code.INTERNAL),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from controller.fleet.facts import exists, resource_name
 from controller.fleet.revisions.history import PolicyHistory, histories_in
 from federation.events.aspects import JOB
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.documents import document_of
 from souverix.trust.secret_values import id_of, key_name_of, key_names_in, secrets_in
 from souverix.v1.command_pb2 import ApplyConfig
@@ -44,7 +44,7 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
 
 
 def secrets_in_domain(
-    state: State, domain: str, matches_key: Callable[[str], bool] = lambda _: True
+    state: FederationState, domain: str, matches_key: Callable[[str], bool] = lambda _: True
 ) -> Iterator[Secret]:
     """Yields the domain secrets in a domain's policies and jobs whose encryption key name satisfies `matches_key`.
 
@@ -65,7 +65,7 @@ def secrets_in_domain(
 
 
 def _iter_declared_specs(
-    state: State, domain: str
+    state: FederationState, domain: str
 ) -> Iterator[tuple[str, list[PolicySpec | ApplyConfig]]]:
     for history in histories_in(state, domain):
         revisions = dict.fromkeys((history.latest, history.current, history.stable))

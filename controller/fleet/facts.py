@@ -15,15 +15,15 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import EXISTENCE
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, as_key
-from federation.events.merge import Siblings, concurrent_writes, winner_of
+from federation.events.merge import Siblings, conflicting_writes, pick_winner
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import own_stream
 from federation.state.conflicts import ConflictLedger
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from federation.writes.node_chains import chains_of
 from souverix.internal.v1 import event_pb2
 
@@ -36,7 +36,7 @@ EXISTENCE_CACHE_SIZE = 20_000
 
 
 class Facts(Protocol):
-    """Read access to the values of keys. Implemented by `State`, `Proposal` and `Scan`."""
+    """Read access to the values of keys. Implemented by `FederationState`, `Proposal` and `StateScan`."""
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key: the writes that no other write supersedes."""
@@ -77,14 +77,14 @@ class Home(NamedTuple):
     disputed: bool = False
 
 
-def state_of(facts: Facts) -> State:
+def state_of(facts: Facts) -> FederationState:
     """Returns the committed state on which `facts` is based."""
-    return facts if isinstance(facts, State) else facts.state  # type: ignore[attr-defined]
+    return facts if isinstance(facts, FederationState) else facts.state  # type: ignore[attr-defined]
 
 
 def authority_in(facts: Facts) -> AuthorityTable:
     """Returns the authority records in force: for facts of a past time, those of that time."""
-    if isinstance(facts, State):
+    if isinstance(facts, FederationState):
         return facts.authority
     table: AuthorityTable = getattr(facts, "authority", state_of(facts).authority)
     return table
@@ -122,7 +122,7 @@ def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "")
     return None
 
 
-def forwarded_from(state: State, via: Sequence[str]) -> str:
+def forwarded_from(state: FederationState, via: Sequence[str]) -> str:
     """Returns the subtree in which the ids of a forwarded request are resolved, or an empty string. `via` lists the
     controllers that forwarded it.
     """
@@ -158,9 +158,9 @@ def siblings_by_key(
     keys = [as_key((domain, subject, aspect)) for aspect in aspects]
     # A shortcut past one look-up for each aspect: whole nodes are read all the time.
     in_memory = None
-    if isinstance(facts, Scan):
+    if isinstance(facts, StateScan):
         in_memory = facts.aspects(domain, subject)
-    elif isinstance(facts, State):
+    elif isinstance(facts, FederationState):
         in_memory = facts.table.hot(domain, subject)
     if in_memory is not None:
         return [(key, in_memory.get(key.aspect, ())) for key in keys]
@@ -181,7 +181,7 @@ def digest_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_event_id, siblings)))
-            parts.append(_event_id(winner_of(key, siblings, state_of(facts).rank)))
+            parts.append(_event_id(pick_winner(key, siblings, state_of(facts).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -196,7 +196,7 @@ def conflicted(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str
     return [
         key.aspect
         for key, siblings in values
-        if len(siblings) > 1 and concurrent_writes(key, siblings, rank)
+        if len(siblings) > 1 and conflicting_writes(key, siblings, rank)
     ]
 
 
@@ -209,7 +209,7 @@ def winners_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
     """Returns the winning write of each aspect that was ever written."""
     rank = state_of(facts).rank
     winners: dict[Aspect, Any] = {
-        key.aspect: siblings[0] if len(siblings) == 1 else winner_of(key, siblings, rank)
+        key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
         for key, siblings in values
         if siblings
     }
@@ -223,7 +223,7 @@ def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
 
 def effective_ms(facts: Facts, key: Key, write: Write) -> int:
     """Returns the effective time of a write, in milliseconds since the epoch."""
-    return wall_ms_of(state_of(facts).effective_stamp(key, write))
+    return hlc_to_ms(state_of(facts).effective_stamp(key, write))
 
 
 def stated_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
@@ -244,7 +244,7 @@ def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int
     """
     aspect, latest = max(winners.items(), key=lambda item: item[1].stamp)
     latest_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
-    if latest_ms == wall_ms_of(latest.stamp):
+    if latest_ms == hlc_to_ms(latest.stamp):
         return latest_ms
     return max(effective_ms(facts, Key(domain, subject, a), w) for a, w in winners.items())
 

@@ -13,7 +13,7 @@ from federation.events.aspects import (
     LINK_STATE,
     PLACEMENT,
 )
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from souverix.v1 import lifecycle_pb2, node_pb2
 
@@ -60,7 +60,7 @@ def flags_of(domain: str, aspects: Aspects) -> int:
     return flags
 
 
-def may_be(state: State, domain: str, subject: str, mask: int) -> bool:
+def may_be(state: FederationState, domain: str, subject: str, mask: int) -> bool:
     """Tells whether a subject may have one of the flags in `mask`. Always true for a subject in memory, which has no
     stored flags.
     """

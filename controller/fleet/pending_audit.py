@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import audit_pb2
 
@@ -48,7 +48,7 @@ class Tally:
 class PendingAudit:
     """Facts without an audit entry, counted by kind."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self.unaudited: dict[Fact, Tally] = {}
         self._state = state
 

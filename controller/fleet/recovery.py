@@ -35,9 +35,9 @@ from federation.errors import InRecoveryMode, InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
-from federation.events.merge import context_of
+from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.domains import WriteEvent
@@ -57,13 +57,13 @@ def controllers_below(tree: AuthorityTable, domain: str) -> Iterator[AuthorityRe
                 yield each
 
 
-def is_recovering(state: State, identity: Identity) -> bool:
+def is_recovering(state: FederationState, identity: Identity) -> bool:
     """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
     is_open = set_back.is_unrecorded(state, identity) or open_record(state, identity.domain)
     return bool(is_open) and any(controllers_below(state.authority, identity.domain))
 
 
-def require_not_recovering(state: State, identity: Identity, action: str) -> None:
+def require_not_recovering(state: FederationState, identity: Identity, action: str) -> None:
     """Raises `InRecoveryMode` if this controller is in recovery mode. `action` completes "it does not ..."."""
     if is_recovering(state, identity):
         raise rejection(identity.controller, action)
@@ -92,18 +92,18 @@ def recovering_since_ms(facts: Facts, domain: str) -> int | None:
     return record.start_time.ToMilliseconds()
 
 
-def predates_restore(state: State, identity: Identity, incarnation: int) -> bool:
+def predates_restore(state: FederationState, identity: Identity, incarnation: int) -> bool:
     """Returns whether this controller has been restored since its `restored_incarnation` was `incarnation`."""
     latest = set_back.restored_incarnation(state, identity.domain)
     return incarnation < latest or set_back.is_unrecorded(state, identity)
 
 
-def must_resume(state: State, domain: str) -> bool:
+def must_resume(state: FederationState, domain: str) -> bool:
     """Returns whether evidence of a lost exclusion has arrived after the recovery of `domain` ended."""
     return open_record(state, domain) is None and _has_unreviewed_exclusions(state, domain)
 
 
-def _has_unreviewed_exclusions(state: State, domain: str) -> bool:
+def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
     """Returns whether there is evidence of a lost exclusion that no confirmation has taken into account."""
     record = set_back.latest_record(state, domain)
     return (
@@ -113,7 +113,7 @@ def _has_unreviewed_exclusions(state: State, domain: str) -> bool:
     )
 
 
-def has_due_records(state: State, identity: Identity) -> bool:
+def has_due_records(state: FederationState, identity: Identity) -> bool:
     """Returns whether `write_due_records` has anything to write."""
     return (
         set_back.is_unrecorded(state, identity)
@@ -180,7 +180,7 @@ def _ended_record(proposal: Proposal, *, replace_key: bool) -> LogRolledBack:
     return record
 
 
-def _generation_before(state: State, domain: str, record: LogRolledBack) -> int:
+def _generation_before(state: FederationState, domain: str, record: LogRolledBack) -> int:
     """Returns the highest generation of the domain's keys that were published before a restore."""
     writes = state.siblings(published_key(domain))
     earlier = (each for each in writes if each.origin.incarnation < record.incarnation)
@@ -205,13 +205,13 @@ def _target_key(domain: str) -> Key[CatchUpTarget]:
     return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
 
 
-def _answers_to(state: State, domain: str, record: LogRolledBack) -> list[CatchUpTarget]:
+def _answers_to(state: FederationState, domain: str, record: LogRolledBack) -> list[CatchUpTarget]:
     targets = (write.body() for write in state.siblings(_target_key(domain)))
     restore = record.incarnation, record.time.ToMilliseconds()
     return [t for t in targets if (t.incarnation, t.time.ToMilliseconds()) == restore]
 
 
-def _has_caught_up(state: State, domain: str) -> bool:
+def _has_caught_up(state: FederationState, domain: str) -> bool:
     def is_applied(position: CatchUpTarget.Position) -> bool:
         stream = state.streams.get(stream_from_message(position.stream))
         return stream is not None and stream.applied >= position.sequence
@@ -223,7 +223,7 @@ def _has_caught_up(state: State, domain: str) -> bool:
 
 
 def _unanswered_children(
-    state: State, identity: Identity
+    state: FederationState, identity: Identity
 ) -> Iterator[tuple[AuthorityRecord, LogRolledBack]]:
     """Yields the children to answer, least recently written to first, so that none can starve the others."""
     if is_recovering(state, identity):
@@ -250,7 +250,7 @@ def _answer(proposal: Proposal, child: AuthorityRecord, record: LogRolledBack) -
     state, key = proposal.state, _target_key(child.domain)
     # Replacing a value that the child wrote would inherit its context, which can have any size.
     own = tuple(each for each in state.siblings(key) if each.origin.controller == state.controller)
-    principal, context = f"controller:{state.controller}", context_of(own)
+    principal, context = f"controller:{state.controller}", context_after(own)
     target = _target_for(state, proposal.identity, child, record)
     try:
         proposal.write(*key, target, principal=principal, context=context)
@@ -260,7 +260,7 @@ def _answer(proposal: Proposal, child: AuthorityRecord, record: LogRolledBack) -
 
 
 def _target_for(
-    state: State, parent: Identity, child: AuthorityRecord, record: LogRolledBack
+    state: FederationState, parent: Identity, child: AuthorityRecord, record: LogRolledBack
 ) -> CatchUpTarget:
     """Returns the positions of the control streams that the parent sends to a child.
 

@@ -26,7 +26,7 @@ from federation.errors import InvalidWrite, NotFound
 from federation.events import aspects
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Aspect, Key, is_valid_id
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
 
 M = TypeVar("M", bound=Message)
@@ -134,7 +134,7 @@ class ResourceKind(Generic[M]):
         name = self.name(domain, subject)
         return NotFound(f"{name} is deleted, or not known here", subject=name, domain=domain)
 
-    def names_in(self, state: State, domains: Iterable[str]) -> list[str]:
+    def names_in(self, state: FederationState, domains: Iterable[str]) -> list[str]:
         """Returns the names of all resources that were ever known in these domains, in order."""
         return sorted(
             self.name(domain, subject)

@@ -12,11 +12,11 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.facts import Facts, authority_in, state_of
 from federation.events.aspects import LOG_ROLLED_BACK
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
 from federation.rules.bounds import INCARNATIONS_PER_BLOCK
-from federation.state.dropped_events import MAX_REMEMBERED
-from federation.state.state import State
+from federation.state.dropped_events import MAX_TRACKED_EVENTS
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
 #: A record counts as a repeat if the previous one is at most this old.
@@ -72,7 +72,7 @@ def is_unrecorded(facts: Facts, identity: Identity) -> bool:
     return is_in_tree and all(write.body().incarnation < restored for write in writes)
 
 
-def _last_restore(state: State, identity: Identity) -> int:
+def _last_restore(state: FederationState, identity: Identity) -> int:
     """Returns the latest incarnation that a restore has started and that may lack a valid record, or 0."""
     revoked = state.validity.bounds.sealed_incarnation(identity.controller)
     if identity.incarnation > revoked + 1:
@@ -102,7 +102,7 @@ def record_of(facts: Facts, domain: str, incarnation: int, now_ms: int) -> facts
     return record
 
 
-def pause_s(state: State, key: Key[facts_pb2.LogRolledBack]) -> float:
+def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
     """Returns the time to wait before the next incarnation, in seconds. So two copies that set each other back do this
     at most once a minute.
     """
@@ -113,7 +113,7 @@ def pause_s(state: State, key: Key[facts_pb2.LogRolledBack]) -> float:
 
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     """Describes a dropped event, so that people can make the change again."""
-    written = Timestamp(seconds=min(wall_ms_of(event.stamp) // 1000, _LAST_SECOND))
+    written = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
     return (
         f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
         f"{written.ToJsonString()}"
@@ -122,4 +122,4 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
 
 def format_dropped_count(dropped: facts_pb2.DroppedEvents) -> str:
     """Returns the number of dropped events, for people."""
-    return f"{dropped.count} or more" if dropped.count >= MAX_REMEMBERED else str(dropped.count)
+    return f"{dropped.count} or more" if dropped.count >= MAX_TRACKED_EVENTS else str(dropped.count)

@@ -36,7 +36,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
-from federation.events.identifiers import controller_id_of
+from federation.events.identifiers import controller_id_for_domain
 from souverix.diagnosis.service import Service, why_unwritable
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.listener import Pinned, ask_controller
@@ -73,34 +73,34 @@ _TOKEN_DIGEST_FILE = "join-token.sha256"  # noqa: S105 a file name
 POLL_INTERVAL_S = 0.5
 
 #: With this wildcard, gRPC also listens on all IPv6 addresses.
-_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener demands TLS
+_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 every listener requires TLS
 
 _CONFIG_TEMPLATE = """\
-# The controller of {domain}. All settings: /usr/share/doc/souverix-controller/reference/settings.md
+# Controller for domain {domain}. Reference: /usr/share/doc/souverix-controller/reference/settings.md
 [controller]
 id = {id}
 domain = {quoted_domain}
 data_dir = {data_dir}
 
 [listen]
-# How others reach this host.
+# The DNS name or IP address that clients use to reach this host.
 host = {host}
 address = {address}
-# For those who come with a token.
+# Accepts enrollment requests with a join token.
 enrollment_address = {enrollment_address}
 
 # To change the backend, or before adding replicas, run `souverix-controller move-log`.
 [log]
 {log}
-# Its certificate and the authority of its domain are in data_dir/keys.
+# The controller certificate and the domain's CA are stored in data_dir/keys.
 [tls]
 [ca]
-{authority}
-# A node needs a certificate, and so a token or an admitted TPM.
+{ca_settings}
+# With open enrollment, a node still needs a join token or an admitted TPM to obtain a certificate.
 [agents]
 enrollment = "open"
 
-# Every day. Best on another disk.
+# Backups run daily. Prefer a directory on another disk.
 [backup]
 directory = {backup_dir}
 encrypt_to = {backup_key}
@@ -294,9 +294,9 @@ class Installation:
         with as_service_user():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
-            seed_entry = seed_entry_name(controller_id_of(self.domain))
+            seed_entry = seed_entry_name(controller_id_for_domain(self.domain))
             store.begin(signer, {AUTHORITY: authority_pem(authority), seed_entry: new_seed()})
-            self.write_certificate(store, authority, controller_id_of(self.domain))
+            self.write_certificate(store, authority, controller_id_for_domain(self.domain))
             store.write_roots(roots)
 
     def write_certificate(self, store: KeyStore, authority: Authority, name: str) -> None:
@@ -319,7 +319,7 @@ class Installation:
     ) -> None:
         """Writes the configuration file from the template plus `sections`. This must be the last file written."""
         values = {
-            "id": controller_id_of(self.domain),
+            "id": controller_id_for_domain(self.domain),
             "quoted_domain": self.domain,
             "data_dir": self.data_dir,
             "host": self.host,
@@ -331,7 +331,7 @@ class Installation:
         ca_settings = f"key = {_format_toml_value(self.ca_key)}\n" if self.ca_key else ""
         text = _CONFIG_TEMPLATE.format(
             domain=self.domain,
-            authority=ca_settings,
+            ca_settings=ca_settings,
             log=_format_toml_lines(log),
             **{name: _format_toml_value(value) for name, value in values.items()},
         )

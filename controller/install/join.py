@@ -24,7 +24,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import IncarnationFile
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import admit_command
-from federation.events.identifiers import controller_id_of
+from federation.events.identifiers import controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import MAX_ANSWER_BYTES, ask_parent, grant_in, request_text
 from souverix.join.errors import JoinRefused, JoinUnavailable
@@ -163,7 +163,7 @@ def _has_joined(installation: Installation, token: Token) -> bool:
 
 def _already_joined_error(installation: Installation, token: Token) -> JoinRefused:
     """Returns the error for a new token on a joined host. Using the token would discard unsynced writes."""
-    admit = admit_command(controller_id_of(installation.domain))
+    admit = admit_command(controller_id_for_domain(installation.domain))
     return JoinRefused(
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
         f"If {token.domain} no longer knows this controller after a restore, keep it running, and run this at "

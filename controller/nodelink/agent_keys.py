@@ -19,7 +19,7 @@ from controller.fleet.revocation.entries import Revocations
 from controller.nodelink.incidents import draft_resolution
 from controller.replica.writes import WriteContext
 from federation.events.aspects import AGENT_KEY, ATTESTATION_BASELINE, TPM_BINDING, TRUST_CHAIN
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import NameInvalid
@@ -97,7 +97,7 @@ def draft_pin(
     if pinned and (pinned != public_key or is_noted):
         return pinned
     controller = f"controller:{proposal.identity.controller}"
-    key_id = key_id_of(public_key)
+    key_id = compute_key_id(public_key)
     pin = reconnect_pb2.AgentKey(
         public_key=public_key,
         key_id=key_id,

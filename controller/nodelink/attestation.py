@@ -46,7 +46,7 @@ from federation.events.aspects import (
 )
 from federation.events.chain import Verifier
 from federation.events.identifiers import Aspect
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import DIGEST_BYTES, Attester
@@ -161,7 +161,7 @@ class AttestationScheduler:
         except TimeoutError:
             return
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         """Schedules challenges after a commit that changes what is expected of nodes, or demands a statement of one."""
         for key in applied.of(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
@@ -180,7 +180,7 @@ class AttestationScheduler:
                 ):
                     self.link_opened(link)
 
-    def _changes_programs(self, applied: Applied) -> bool:
+    def _changes_programs(self, applied: AppliedCommit) -> bool:
         """Returns whether a commit may change which kernels and boot loaders are of verified releases."""
         aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (

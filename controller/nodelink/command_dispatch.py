@@ -60,10 +60,10 @@ from controller.replica.retrying_commits import commit, submissions
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
-from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
@@ -287,7 +287,7 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_fact(domain, write.body(), wall_ms_of(write.stamp))
+        command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
         recorded: dict[str, Recorded] = {}
         for node in command.nodes:
             record = self._recorded(Target(domain, command_id, node))
@@ -401,7 +401,7 @@ def _fill(frame: nodelink_pb2.CommandFrame, effect: SendCommand, now_ms: int) ->
     set_time(frame.send_time, now_ms)
 
 
-def _commands_of(state: State, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
+def _commands_of(state: FederationState, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
     for domain in domains:
         for subject in list(state.subjects_of(domain, "commands")):
             key = Key(domain, subject, COMMAND)
@@ -410,7 +410,7 @@ def _commands_of(state: State, domains: frozenset[str]) -> Iterator[tuple[Key, W
                 yield key, write
 
 
-def _rewound_ms(journal: Journal, state: State) -> int | None:
+def _rewound_ms(journal: Journal, state: FederationState) -> int | None:
     """Returns the time (ms) before which a dispatch may have been recorded in a part of the log that is lost, or None.
 
     A log that was restored from a backup continues under a new incarnation. Commands older than its first commit, plus

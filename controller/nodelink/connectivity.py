@@ -34,7 +34,7 @@ from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import connectivity_pb2
@@ -242,7 +242,7 @@ class ConnectivityRecorder:
         for domain in domains:
             subjects = state.subjects_of(domain, "nodes")
             while batch := list(islice(subjects, NODES_PER_SLICE)):
-                scan = Scan(state)
+                scan = StateScan(state)
                 for subject in batch:
                     is_known = subject.partition("/")[2] in known
                     if not is_known and may_be(state, domain, subject, HAS_LINK):

@@ -41,7 +41,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
     WRAPPED_SECRET_KEY,
 )
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.trust.secret_messages import desired_state_digest
 
@@ -130,7 +130,7 @@ class DriftCorrector:
                 link.pin_successions = digest
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
-    def _on_commit(self, applied: Applied) -> None:
+    def _on_commit(self, applied: AppliedCommit) -> None:
         for key in applied.of(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:

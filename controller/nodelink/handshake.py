@@ -19,7 +19,7 @@ from controller.replica.retrying_commits import commit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.errors import AlreadyExists
 from federation.events.identifiers import is_valid_id
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
@@ -155,7 +155,7 @@ class Enrollment:
 
     is_open: bool
     rate: TokenBucket
-    state: State
+    state: FederationState
     #: Tells whether the controller is cut off, and may not create nodes meanwhile.
     is_bound: Callable[[], bool] = lambda: False
 

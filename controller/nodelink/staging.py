@@ -15,7 +15,7 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from controller.nodelink.reports import ProtocolBroken, check_report
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start, custody_message, end_message
 from souverix.v1 import reconnect_pb2
@@ -232,7 +232,7 @@ def evidence_of(
     return reconnect_pb2.BacklogEvidence(
         agent_source=before.source,
         run=run,
-        key_id=key_id_of(public_key),
+        key_id=compute_key_id(public_key),
         first_report=before.first,
         reports_staged=before.reports,
         chunk=chunk.number,

@@ -13,7 +13,7 @@ from controller.config.differences import ConfigMismatch
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.fleet.trust import CACHE_SIZE, MAX_AUTHORITIES, trust_of
 from controller.scheduling.steady_clock import utc_now
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
     MAX_CHAIN,
@@ -56,12 +56,14 @@ def _configured_file(config: ControllerConfig) -> CaFile | None:
     return CaFile(config.controller.domain, Path(path)) if path else None
 
 
-def unpublished_file(config: ControllerConfig, state: State) -> CaFile | None:
+def unpublished_file(config: ControllerConfig, state: FederationState) -> CaFile | None:
     """Returns the configured CA file while the log has no CA. After that, the file need not exist."""
     return None if trust_of(state, config.controller.domain) else _configured_file(config)
 
 
-def find_ca_mismatches(config: ControllerConfig, state: State) -> Iterator[ConfigMismatch]:
+def find_ca_mismatches(
+    config: ControllerConfig, state: FederationState
+) -> Iterator[ConfigMismatch]:
     """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
     file, trust = _configured_file(config), trust_of(state, config.controller.domain)
     if file and trust and any(map(trust.never_had, _read_key_hashes(file, stamp_of(file.path)))):

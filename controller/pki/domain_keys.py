@@ -26,7 +26,7 @@ from controller.fleet.secret_keys import (
     wrapped_key,
 )
 from controller.pki.key_store import KeyStore
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.trust.secret_values import domain_of, key_id_of, suite
 from souverix.v1.secret_pb2 import SecretKey
@@ -40,7 +40,9 @@ _CONTROLLER_KEY = "souverix.controller-key.v1"
 class DomainKeys:
     """The secret decryption keys available to one replica."""
 
-    def __init__(self, store: KeyStore, state: State, identity: ControllerSection) -> None:
+    def __init__(
+        self, store: KeyStore, state: FederationState, identity: ControllerSection
+    ) -> None:
         self._store, self._state, self._identity = store, state, identity
 
     @property

@@ -22,7 +22,7 @@ from controller.pki.key_store import AUTHORITY, SharedKeys, authority_pem
 from controller.pki.signing_keys import SigningKeys
 from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.signing_blocked import blocked_reason, key_not_in_force
 from souverix.trust.authority import Authority
 from souverix.trust.errors import TrustError
@@ -51,7 +51,7 @@ class KeySharing:
         self,
         log: Log,
         signer: SigningKeys,
-        state: State,
+        state: FederationState,
         identity: ControllerSection,
         incarnation: Callable[[], int],
     ) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from controller.config.sections import ConfigError, ControllerConfig, TrustSection
 from federation.events.aspects import GENESIS, ROOT_SUCCESSION
 from federation.events.identifiers import Key
-from federation.rules.root_succession import ROOT_UNKNOWN, roots_of
-from federation.state.state import State
+from federation.rules.root_succession import ROOT_UNKNOWN, root_keys_in_chain
+from federation.state.state import FederationState
 from souverix.formats.bundle.root_chain import RootFileRefused, read_chain
 from souverix.v1 import signing_key_pb2
 
@@ -29,7 +29,7 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
         raise ConfigError(f"trust.root_chain {path} cannot be read: {error.strerror}") from error
     except RootFileRefused as error:
         raise ConfigError(f"trust.root_chain {path}: {error}") from error
-    if bytes.fromhex(trust.root_public_key) not in roots_of(chain):
+    if bytes.fromhex(trust.root_public_key) not in root_keys_in_chain(chain):
         raise ConfigError(
             f"trust.root_public_key is none of the roots in trust.root_chain {path}; one of the two is of another "
             "federation, or the chain is too old (souverixctl pki root verify shows what is in it)"
@@ -37,7 +37,7 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
     return tuple(chain)
 
 
-def check_roots(state: State, config: ControllerConfig) -> None:
+def check_roots(state: FederationState, config: ControllerConfig) -> None:
     """Raises `ConfigError` if the log is based on another root than the configured one: no write would be valid."""
     own_domain = config.controller.domain
     path = state.authority.path_of(own_domain)
@@ -57,7 +57,7 @@ def check_roots(state: State, config: ControllerConfig) -> None:
         )
 
 
-def is_genesis_waiting(state: State) -> bool:
+def is_genesis_waiting(state: FederationState) -> bool:
     """Returns whether a genesis was received that the configured root does not cover."""
     return any(state.streams[stream].waiting_reason == ROOT_UNKNOWN for stream in state.blocked)
 

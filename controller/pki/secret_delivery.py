@@ -9,7 +9,7 @@ from controller.config.moved import read_moves
 from controller.config.sections import ControllerSection
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.key_store import KeyStore
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.trust.documents import Json
 from souverix.trust.errors import SecretUnreadable
@@ -38,7 +38,9 @@ class Link(Protocol):
 class SecretDelivery:
     """The secrets that one replica delivers."""
 
-    def __init__(self, store: KeyStore, state: State, identity: ControllerSection) -> None:
+    def __init__(
+        self, store: KeyStore, state: FederationState, identity: ControllerSection
+    ) -> None:
         self._state, self._me = state, identity
         self._keys = DomainKeys(store, state, identity)
         #: A site that has moved keeps its secrets.

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from federation.errors import InvalidField
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import SigningKey, read_signing_key, to_pem
@@ -32,7 +32,7 @@ class Ed25519Signer:
     def __init__(self, key: SigningKey) -> None:
         self._key = key
         self.public_key = key.public_key().public_bytes_raw()
-        self.key_id = key_id_of(self.public_key)
+        self.key_id = compute_key_id(self.public_key)
 
     @classmethod
     def generate(cls) -> Ed25519Signer:

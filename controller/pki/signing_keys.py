@@ -19,7 +19,7 @@ from pathlib import Path
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Origin
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.signing_blocked import key_reason
 from souverix.trust.errors import KeyUnreadable
 
@@ -84,7 +84,7 @@ class SigningKeys:
                 Ed25519Signer.load(path) if path.exists() else None for path in paths
             )
 
-    def offered(self, state: State, controller: str) -> Ed25519Signer | None:
+    def offered(self, state: FederationState, controller: str) -> Ed25519Signer | None:
         """Returns a key in the operator's files that was never in force, or None."""
         shared, keys = self.store.shared, state.keys
         if shared.version and not keys.knows(controller, self.key_id):
@@ -96,7 +96,7 @@ class SigningKeys:
                 return key
         return None
 
-    def follow(self, state: State, origin: Origin, domain: str) -> None:
+    def follow(self, state: FederationState, origin: Origin, domain: str) -> None:
         """Changes to another available key if the log says that this one is in force, and the present one is not."""
         if not key_reason(state, origin, domain, self.key_id):
             return

@@ -27,7 +27,7 @@ from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.subset import Subset
 from controller.readmodel.totals import UPDATES, Sums
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 
@@ -36,7 +36,7 @@ class DomainTree:
     those in `retired`: an answer about the past needs the ones that still counted then.
     """
 
-    def __init__(self, state: State, retired: Sequence[str] = ()) -> None:
+    def __init__(self, state: FederationState, retired: Sequence[str] = ()) -> None:
         self._state = state
         self._retired = retired
         self._subtrees: dict[str, list[str]] = {}

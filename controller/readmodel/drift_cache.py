@@ -46,7 +46,7 @@ from federation.events.aspects import (
     RELEASE_CLAIM,
 )
 from federation.events.identifiers import Aspect, Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
@@ -234,7 +234,7 @@ class Comparisons:
 class DomainInputsCache:
     """The `DomainInputs` of each domain, cached until one of them changes."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._by_domain: dict[str, DomainInputs] = {}
         #: By digest of all policies down to a domain: the tags they name.

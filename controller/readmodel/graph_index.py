@@ -8,7 +8,7 @@ from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, 
 from controller.fleet.facts import resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 
 _PREFIX = f"{RELATIONSHIPS}/"
 
@@ -16,7 +16,7 @@ _PREFIX = f"{RELATIONSHIPS}/"
 class GraphIndex:
     """The adjacency of the graph. The first use reads all edges; after that, only changed edges are read again."""
 
-    def __init__(self, state: State, changes: Changes) -> None:
+    def __init__(self, state: FederationState, changes: Changes) -> None:
         self._state = state
         self._edges: DeclaredEdges | None = None
         self._changed: set[tuple[str, str]] = set()

@@ -49,10 +49,10 @@ from federation.events.aspects import (
     RETIREMENT,
     SUPPLY_POLICY,
 )
-from federation.events.codec import aspect_named
+from federation.events.codec import aspect_by_name
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
-from federation.state.state import Applied, State
+from federation.state.scan import StateScan
+from federation.state.state import Applied, FederationState
 from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)
@@ -108,7 +108,7 @@ class LiveColumns:
     """The live columns of one replica. Create this before the log is replayed, and `run` it. `wall_ms`: Unix time."""
 
     def __init__(
-        self, state: State, changes: Changes, wall_ms: Callable[[], int] | None = None
+        self, state: FederationState, changes: Changes, wall_ms: Callable[[], int] | None = None
     ) -> None:
         self._now_ms = wall_ms or _wall_ms
         self.columns = NodeColumns(state)
@@ -394,16 +394,16 @@ class LiveColumns:
         for listener in self._row_listeners:
             listener(rows, change)
 
-    def _scan(self, subjects: Iterable[str]) -> Scan:
+    def _scan(self, subjects: Iterable[str]) -> StateScan:
         try:
-            return Scan(self._state, subjects)
+            return StateScan(self._state, subjects)
         except StoreDamaged:
-            return Scan(self._state)  # Each node that cannot be read is then left out.
+            return StateScan(self._state)  # Each node that cannot be read is then left out.
 
     def _notify(self, changed: list[str]) -> None:
         """Notifies watchers of nodes whose computed values changed without a commit to them."""
         if changed:
-            computed = aspect_named("drift")  # No event has it.
+            computed = aspect_by_name("drift")  # No event has it.
             keys = [Key("", subject, computed) for subject in changed]
             self._changes.recomputed(Applied(self._state.next_offset - 1, keys))
 

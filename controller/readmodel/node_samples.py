@@ -15,15 +15,15 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import CachedPredicate, Interner
 from controller.readmodel.live_columns import LiveColumns
 from federation.state import names
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 
 #: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
 PREDICATE_CACHE_SIZE: Final = 128
 
 
 def samples_for(
-    policy: PolicyAtRevision, domains: Collection[str], state: State, live: LiveColumns
+    policy: PolicyAtRevision, domains: Collection[str], state: FederationState, live: LiveColumns
 ) -> Iterator[tuple[str, str]]:
     """Yields domain and subject of nodes that stand for all those to which a policy can apply.
 
@@ -48,7 +48,7 @@ def samples_for(
     can_apply = has_tags | (named_policies == named.code(policy.policy))
     kinds = (columns.column("domain", rows) * np.int64(len(named)) + named_policies) * 2 + has_tags
     rows, kinds = rows[can_apply], kinds[can_apply]
-    facts = Scan(state)
+    facts = StateScan(state)
     for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
         node_at = find_node(facts, subject)
         if node_at is not None and node_at.home.domain in domains:
@@ -56,7 +56,7 @@ def samples_for(
     yield from (node for node in _clash_losers(facts) if node[0] in domains)
 
 
-def _clash_losers(facts: Scan) -> Iterator[tuple[str, str]]:
+def _clash_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
     """Yields domain and subject of the nodes that have lost their id. They have no rows."""
     for domain, clash in facts.state.subjects_everywhere(names.COLLECTION):
         subject = clash.partition("/")[2]

@@ -89,7 +89,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
@@ -322,7 +322,7 @@ def summarise(
     )
 
 
-def observed_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | None:
+def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
     """Returns the observed fields of an existing node by name, or None if it has concurrent values.
 
     If only its link state and its report have changed, and `report_digest` has not, then no other field has.
@@ -336,7 +336,7 @@ def observed_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | 
     return _observed(facts, domain, subject, winners)
 
 
-def measured_fields(facts: Scan, domain: str, subject: str) -> dict[str, Any] | None:
+def measured_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
     """Returns those observed fields that follow from a node's report alone, or None unless it has exactly one.
 
     If only the report is new and not older, the other observed fields stay, but those of `NOT_BEFORE_REPORT` rise.

@@ -14,7 +14,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.events.identifiers import Aspect
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 
 #: The aspects for which `observe_rows` may be enough.
 CHANGE_OF: Final[Mapping[Aspect, Change]] = {
@@ -27,7 +27,7 @@ _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest
 
 
 def observe_rows(
-    columns: NodeColumns, facts: Scan, subjects: list[str], change: Change
+    columns: NodeColumns, facts: StateScan, subjects: list[str], change: Change
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Updates the rows of nodes that have a new report (MEASUREMENTS), a new link state (FACTS), new steps
     (PROGRESS), or several of these. Returns these rows, and the nodes that must be read in full instead.
@@ -69,7 +69,7 @@ def observe_rows(
 
 
 def _progress(
-    columns: NodeColumns, row: int, facts: Scan, domain: str, subject: str
+    columns: NodeColumns, row: int, facts: StateScan, domain: str, subject: str
 ) -> dict[str, Any] | None:
     """Returns the field of a node's steps, or None if its pins may have changed."""
     before = columns.values["steps"].values[columns.column("steps").item(row)]

@@ -23,13 +23,13 @@ from controller.readmodel.node_summary import NodeSummary, summarise
 from federation.events.aspects import (
     NODE_SPEC,
 )
-from federation.state.state import State
+from federation.state.state import FederationState
 
 
 class Summariser:
     """Summarises nodes in their current state. Equal nodes share one comparison."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self.domain_inputs = DomainInputsCache(state)
         self.comparisons = Comparisons()
 

@@ -11,7 +11,7 @@ from controller.fleet.revocation.nodes import revoked_principals
 from controller.fleet.trust_score import PresentDoubts, score_of
 from controller.readmodel.columns import READ, Column, NodeColumns, Rows
 from federation.events.aspects import EXISTENCE, REVOCATION
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.trust.identity import Kind
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
@@ -45,13 +45,13 @@ def scores_of(doubts: Column) -> Column:
     return _map(score_of, doubts, float)
 
 
-def mark_restored(columns: NodeColumns, state: State) -> None:
+def mark_restored(columns: NodeColumns, state: FederationState) -> None:
     """Has the nodes read again whose saved rows may be older than a revocation, a list or a manufacturer."""
     _mark_revoked(columns, state, state.subjects_everywhere("revocations"))
     columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
 
 
-def mark_changed(columns: NodeColumns, state: State, applied: Applied) -> None:
+def mark_changed(columns: NodeColumns, state: FederationState, applied: Applied) -> None:
     """Has the nodes read again that the revocations, the lists and the manufacturers in a commit may concern."""
     changed = set()
     for domain, subject, aspect in applied.except_nodes():
@@ -72,7 +72,7 @@ def mark_changed(columns: NodeColumns, state: State, applied: Applied) -> None:
 
 
 def _mark_revoked(
-    columns: NodeColumns, state: State, revocations: Iterable[tuple[str, str]]
+    columns: NodeColumns, state: FederationState, revocations: Iterable[tuple[str, str]]
 ) -> None:
     """Has the nodes read again that some revocations, each a domain and a subject, may concern."""
     domains = set()

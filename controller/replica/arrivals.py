@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from controller.readmodel.changes import Changes
 from federation.events.identifiers import LANES, Lane, Origin, StreamId
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.v1 import receipt_pb2
 
 #: Maximum wait in seconds. Events normally follow their receipt within tens of milliseconds. After this time, the link
@@ -21,7 +21,7 @@ MAX_WAIT_S = 5.0
 class Arrivals:
     """Waits for the writes of other controllers at one replica."""
 
-    def __init__(self, state: State, changes: Changes) -> None:
+    def __init__(self, state: FederationState, changes: Changes) -> None:
         self._state = state
         self._changes = changes
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from controller.config.sections import ControllerConfig
 from controller.fleet.twin.domain import is_known
-from federation.events.identifiers import controller_id_of
-from federation.state.moves import reserving
-from federation.state.names import lost_in
-from federation.state.state import State
+from federation.events.identifiers import controller_id_for_domain
+from federation.state.moves import find_reserving_move
+from federation.state.names import domains_with_collision
+from federation.state.state import FederationState
 from federation.sync.name_claims import serves_another
 from federation.writes.domains import DomainDeclaration
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -35,16 +35,16 @@ def child_declaration(
     return DomainDeclaration(
         domain=domain,
         spec=domain_pb2.DomainSpec(parent=parent, display_name=domain, kind=DOMAIN_KINDS[level]),
-        master_of_record=controller_id_of(domain),
+        master_of_record=controller_id_for_domain(domain),
         level=level,
-        controller=controller_id_of(domain),
+        controller=controller_id_for_domain(domain),
         public_key=public_key,
         sync=authority_pb2.SyncStrategy(mode=mode),
         reason=reason,
     )
 
 
-def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
+def children_of(config: ControllerConfig, state: FederationState) -> dict[str, str]:
     """Returns a controller's children, without retired ones: controller id -> domain."""
     table = state.authority
     return {
@@ -55,29 +55,31 @@ def children_of(config: ControllerConfig, state: State) -> dict[str, str]:
     }
 
 
-def why_taken(state: State, domain: str, controller: str, parent: str, source: str = "") -> str:
+def why_taken(
+    state: FederationState, domain: str, controller: str, parent: str, source: str = ""
+) -> str:
     """Returns why a new child of `parent` cannot have these ids, as far as is known here. Empty: it can.
 
     `source` is the domain that it would succeed.
     """
     if domain in state.authority.retired:
         return f"domain {domain} is retired, and ids are never used again"
-    if domain in state.authority.records or lost_in(state, f"domains/{domain}"):
+    if domain in state.authority.records or domains_with_collision(state, f"domains/{domain}"):
         return f"the id of domain {domain} is taken, or was once; ids are never used again"
     if serves_another(state, controller, domain):
         return f"the id of controller {controller} belongs to the controller of another domain"
     return why_reserved(state, domain, parent, source)
 
 
-def why_successor_taken(state: State, move: DomainMove) -> str:
+def why_successor_taken(state: FederationState, move: DomainMove) -> str:
     """Like `why_taken`, for the successor of a move."""
-    controller = controller_id_of(move.successor)
+    controller = controller_id_for_domain(move.successor)
     return why_taken(state, move.successor, controller, move.parent, move.source)
 
 
-def why_reserved(state: State, domain: str, parent: str, source: str = "") -> str:
+def why_reserved(state: FederationState, domain: str, parent: str, source: str = "") -> str:
     """Returns why a move keeps a new child of `parent` from having an id. Empty: none does."""
-    move = reserving(state, domain, parent, source)
+    move = find_reserving_move(state, domain, parent, source)
     return (
         f"the id of domain {domain} was given to the successor of {move.source}, and stays so"
         if move

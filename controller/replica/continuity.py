@@ -39,7 +39,7 @@ from controller.eventlog.witness import (
     contains_history,
     is_lost,
 )
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
 #: Interval in seconds between two stores of the witness. Each costs an fsync, and a log that was set back has usually
@@ -97,7 +97,7 @@ async def open_and_check(
 class ContinuityGuard:
     """Verifies that the stored log continues what one replica has applied."""
 
-    def __init__(self, config: ControllerConfig, log: Log, state: State) -> None:
+    def __init__(self, config: ControllerConfig, log: Log, state: FederationState) -> None:
         #: The head after the last applied commit. The replica advances it.
         self.applied = Head(0, EMPTY_HASH, b"")
         #: The token of this replica's latest leadership since the last restore, or 0. The replica raises it.

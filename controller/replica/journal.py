@@ -38,7 +38,7 @@ from federation.events.chain import Signer
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import OFF, Telemetry
@@ -128,7 +128,7 @@ class Journal:
         log: Log,
         leadership: Leadership,
         head: Head,
-        state: State,
+        state: FederationState,
         identity: Identity,
         signer: Signer,
         replica: str,

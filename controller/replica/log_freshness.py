@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Head
 from controller.readmodel.changes import Changes
-from federation.state.state import State
+from federation.state.state import FederationState
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class LogFreshness:
     def __init__(
         self,
         read_head: Callable[[], Awaitable[Head]],
-        state: State,
+        state: FederationState,
         changes: Changes,
         is_leader: Callable[[], bool],
     ) -> None:

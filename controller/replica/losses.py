@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.v1 import backup_pb2
 from souverix.v1.backup_pb2 import Loss
@@ -102,7 +102,7 @@ async def _audit_gaps(replica: Replica) -> list[Loss]:
     ]
 
 
-def _refill_offsets(state: State, domain: str, current: Origin) -> range:
+def _refill_offsets(state: FederationState, domain: str, current: Origin) -> range:
     """Returns the part of the log with the events that came back, or were appended again, after the last restore."""
     since_ms, offsets = 0, []
     if (write := state.winner(set_back.key_of(domain, current.controller))) is not None:

@@ -22,15 +22,15 @@ from controller.replica.writes import WriteContext
 from federation.errors import (
     AlreadyExists,
     AuthorityError,
-    AutonomyLacking,
     EtagMismatch,
+    InsufficientAutonomy,
     NotFound,
     WrongState,
 )
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, LIFECYCLE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
-from federation.rules.authority import Permission
-from federation.state.state import State
+from federation.rules.authority import AutonomyPermission
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, lifecycle_pb2, node_pb2
@@ -41,11 +41,11 @@ FIRST_EPOCH = 1
 #: The next step for an id that is never used again.
 NEW_ID = "choose an id that was never used"
 
-Permissions = tuple[Permission, ...]
+Permissions = tuple[AutonomyPermission, ...]
 
-OPERATE: Permissions = (Permission.OPERATE,)
-POLICIES: Permissions = (Permission.POLICIES,)
-VERSIONS: Permissions = (Permission.VERSIONS,)
+OPERATE: Permissions = (AutonomyPermission.OPERATE,)
+POLICIES: Permissions = (AutonomyPermission.POLICIES,)
+VERSIONS: Permissions = (AutonomyPermission.VERSIONS,)
 
 
 def freshness_of(replica: Replica) -> Freshness:
@@ -87,7 +87,7 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
     return node
 
 
-def check_not_retired(state: State, subject: str, domain: str) -> None:
+def check_not_retired(state: FederationState, subject: str, domain: str) -> None:
     """Raises `AlreadyExists` if a new node of `domain` would have the id of one that has ended with its domain.
 
     Only the controllers above that one know it. So they check before they forward a call.
@@ -101,7 +101,7 @@ def check_not_retired(state: State, subject: str, domain: str) -> None:
         )
 
 
-def domain_to_write(state: State, subject: str, caller: Caller) -> str:
+def domain_to_write(state: FederationState, subject: str, caller: Caller) -> str:
     """Returns the domain of the node that a write names. Raises `NotFound`.
 
     For a forwarded write, it looks the node up in the forwarder's subtree.
@@ -139,11 +139,11 @@ def autonomy_of(proposal: Proposal) -> authority_pb2.Autonomy:
 
 
 def check_autonomy(
-    context: WriteContext, permissions: Sequence[Permission], domain: str = ""
+    context: WriteContext, permissions: Sequence[AutonomyPermission], domain: str = ""
 ) -> None:
     """Checks that a controller that is cut off has some permissions, for a write in `domain`; empty: in its own.
 
-    Raises `AuthorityError` for a write in place of the master-of-record, and `AutonomyLacking` for any other.
+    Raises `AuthorityError` for a write in place of the master-of-record, and `InsufficientAutonomy` for any other.
     """
     if not (context.unconfirmed or context.is_bound):
         return
@@ -162,7 +162,7 @@ def check_autonomy(
             master_of_record=master,
             permission=flag,
         )
-    raise AutonomyLacking(
+    raise InsufficientAutonomy(
         f"{identity.controller} cannot reach its parent, and has no autonomy ({flag}) to decide this alone",
         domain=identity.domain,
         permission=flag,

@@ -67,7 +67,7 @@ from federation.events.identifiers import Identity
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.state.moves import PAUSE_REASONS
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import event_pb2
 from souverix.tasks import restart_on_failure, spawn
@@ -105,7 +105,7 @@ class Replica:
             signer = SigningKeys(KeyStore(config.controller.data_dir), first=signer)
         self.signer = signer
         self.verifier = Ed25519Verifier()
-        self.state = State(
+        self.state = FederationState(
             config.controller.id,
             self.verifier,
             bytes.fromhex(config.trust.root_public_key),

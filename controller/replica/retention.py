@@ -25,8 +25,8 @@ from controller.eventlog.errors import LogError
 from controller.replica.replica import Replica
 from controller.replica.shortening import Cutoff, Job
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
-from federation.state.state import State
-from federation.storage.retention import may_shorten
+from federation.state.state import FederationState
+from federation.storage.retention import can_compact
 from souverix.internal.v1 import event_pb2
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ _RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0
 _DAY_MS = 86_400_000
 
 
-def history_of(history: HistorySection, state: State, domain: str) -> HistoryRetention:
+def history_of(history: HistorySection, state: FederationState, domain: str) -> HistoryRetention:
     """Returns the settings that are in force for a domain."""
     return history.of(state.authority.path_of(domain) or (domain,))
 
@@ -230,7 +230,7 @@ class Retention:
             [
                 (stream.domain, *stream.origin, int(stream.lane))
                 for stream in state.streams
-                if stream.domain in cutoffs and may_shorten(state, own_domain, stream)
+                if stream.domain in cutoffs and can_compact(state, own_domain, stream)
             ],
             cutoffs,
         )

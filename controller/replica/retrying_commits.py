@@ -22,10 +22,10 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
 from controller.fleet import recovery, set_back
 from controller.replica.journal import Journal
-from federation.errors import KeyNotInForce, WrongState
+from federation.errors import SigningKeyNotActive, WrongState
 from federation.events.chain import KeyPair
 from federation.rules.keys import KEY_UNKNOWN
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
@@ -94,7 +94,7 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
         except LogUnavailable as error:
             _log.warning("leader task paused: event log unavailable", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
-        except KeyNotInForce as error:
+        except SigningKeyNotActive as error:
             if error.metadata.get("why") != KEY_UNKNOWN:
                 raise
             # A log that is being refilled has the grant of an old key before that of the current one.
@@ -116,7 +116,7 @@ async def restate_rotations(journal: Journal, successors: Sequence[KeyPair]) -> 
     return True
 
 
-async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
+async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bool:
     """Appends those events again that only this log held before it was repaired (see `federation.writes.repair`).
 
     Nothing else may be written to the journal before. Returns False if the leadership was lost meanwhile; the next
@@ -138,7 +138,7 @@ async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
     return True
 
 
-async def record_restore(state: State, journal: Journal) -> bool:
+async def record_restore(state: FederationState, journal: Journal) -> bool:
     """Commits the record of a detected restore, if the log lacks it. Returns False if the journal cannot write it."""
     while set_back.is_unrecorded(state, journal.identity):
         try:

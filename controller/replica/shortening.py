@@ -19,7 +19,7 @@ from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, build_pruned_segment
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Lane, Origin, StreamId
-from federation.storage.retention import Superseded, shorten
+from federation.storage.retention import SupersededEventFinder, compact_commits
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
 #: Priority of the process: it gets the time that nobody else needs.
@@ -78,12 +78,14 @@ def run_job(job: Job) -> int:
         is_report = aspect in REPORTED_ASPECTS
         return time_ms < (cutoff.reports_ms if is_report else cutoff.state_ms)
 
-    superseded = Superseded(streams.__contains__, is_old)
+    superseded = SupersededEventFinder(streams.__contains__, is_old)
     for segment in reversed(segments):
         for commit in reversed(directory.read(segment).commits):
             superseded.scan(event_pb2.Commit.FromString(commit))
     for parts, commits in _joined(directory, segments, superseded.events):
-        remaining = [(each.offset, each.SerializeToString()) for each in shorten(commits, {})]
+        remaining = [
+            (each.offset, each.SerializeToString()) for each in compact_commits(commits, {})
+        ]
         directory.write(build_pruned_segment(parts, remaining), remaining)
     return sum(map(len, superseded.events.values()))
 
@@ -99,7 +101,7 @@ def _joined(
     size = 0
     for segment in segments:
         read = map(event_pb2.Commit.FromString, directory.read(segment).commits)
-        remaining = shorten(read, superseded)
+        remaining = compact_commits(read, superseded)
         remaining_bytes = sum(commit.ByteSize() for commit in remaining)
         if parts and size + remaining_bytes > SEGMENT_BYTES:
             yield parts, commits

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ class Position:
     parent_controller: str
 
 
-def position_in(state: State, domain: str) -> Position | None:
+def position_in(state: FederationState, domain: str) -> Position | None:
     """Returns the position of a domain's controller, or None before its first contact with the parent."""
     table = state.authority
     path = table.path_of(domain)
@@ -44,7 +44,7 @@ def position_in(state: State, domain: str) -> Position | None:
     return Position(domain, next(iter(above), ""))
 
 
-def check_parent(config: ControllerConfig, state: State) -> None:
+def check_parent(config: ControllerConfig, state: FederationState) -> None:
     """Raises `ConfigError` if the settings name another parent than the log."""
     position = position_in(state, config.controller.domain)
     for problem in _parent_problems(config, position) if position else ():
@@ -77,7 +77,7 @@ class PositionRecorder:
     """Keeps the file of one replica current. `replayed` waits until its log is replayed."""
 
     config: ControllerConfig
-    state: State
+    state: FederationState
     changes: Changes
     replayed: Callable[[], Awaitable[None]]
 

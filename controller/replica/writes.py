@@ -23,17 +23,17 @@ from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
 from controller.replica.journal import Journal
 from federation.errors import (
+    DomainOutOfScope,
     InvalidField,
     InvalidWrite,
-    OutOfReach,
     RequestIdReused,
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
-from federation.events.merge import conflict_id_of
-from federation.rules.authority import Placement, WriteDecision
+from federation.events.merge import compute_conflict_id
+from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Proposal
 from souverix.telemetry.port import OFF, Telemetry
@@ -148,7 +148,7 @@ class Writer:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         journal: Callable[[], Journal],
         durability: Durability,
         forwarder: Forwarder,
@@ -250,7 +250,7 @@ class Writer:
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
-        """Raises `OutOfReach` if a controller forwarded a write for a domain outside its subtree: it may speak for its
+        """Raises `DomainOutOfScope` if a controller forwarded a write for a domain outside its subtree: it may speak for its
         users only within its subtree.
         """
         if not call.caller.via:
@@ -258,7 +258,7 @@ class Writer:
         first_hop = call.caller.via[0]
         domain = self._state.authority.domain_served_by(first_hop)
         if domain is None or not self._state.authority.is_within(call.domain, domain):
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"{first_hop} forwarded a write of domain {call.domain}, which is not in its subtree; ask "
                 f"{self._own_domain}'s controller directly",
                 domain=call.domain,
@@ -276,9 +276,9 @@ class Writer:
         unconfirmed = False
         if call.needs_authority:
             decision = self._route(call, journal)
-            if decision.place is Placement.FORWARD:
+            if decision.place is WriteRoute.FORWARD:
                 return _Decision(forward_to=decision.master)
-            unconfirmed = decision.place is Placement.LOCAL_UNCONFIRMED
+            unconfirmed = decision.place is WriteRoute.LOCAL_UNCONFIRMED
             if unconfirmed:
                 self._check_not_forwarded(call)
         mark = proposal.mark()
@@ -389,7 +389,7 @@ class Writer:
 
 
 def _closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:
-    conflict_id = conflict_id_of(Key(domain, write.subject, write.aspect), write.resolves)
+    conflict_id = compute_conflict_id(Key(domain, write.subject, write.aspect), write.resolves)
     return receipt_pb2.ClosedConflict(
         name=f"conflicts/{conflict_id}", resource=audit_resource_name(domain, write.subject)
     )

@@ -20,8 +20,8 @@ from federation.errors import InvalidField, NotFound
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from federation.state.data_policy import BLOBS, restricting_domain
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.v1 import node_pb2, observation_pb2
 
 
@@ -115,11 +115,11 @@ def check_digest(digest: str, field: str) -> None:
 
 
 def _references_to(
-    state: State, digest: str, sees: DomainVisibility
+    state: FederationState, digest: str, sees: DomainVisibility
 ) -> list[tuple[str, observation_pb2.BlobRef]]:
     """Returns the references that list the chunks of a blob: at most one of each domain that the caller sees."""
     wanted, sees = digest.encode(), cache(sees)
-    scan = Scan(state)
+    scan = StateScan(state)
     references: dict[str, observation_pb2.BlobRef] = {}
     for domain, subject in state.subjects_everywhere("nodes"):
         if (

@@ -29,7 +29,7 @@ from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.scopes import asks_for_past
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import domain_pb2
 
 #: Metadata key with which a caller demands a current answer. The only value is "current".
@@ -277,7 +277,7 @@ def _is_read(request: Any) -> bool:
 
 
 def requested_domains(
-    scope: ScopeRule, request: Any, state: State, own_domain: str, sees: DomainVisibility
+    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, sees: DomainVisibility
 ) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
     domains = affected_domains(scope, request, state, own_domain)
@@ -288,7 +288,9 @@ def requested_domains(
     return domains
 
 
-def domains_above(method: str, request: Any, requested: set[str], state: State) -> set[str]:
+def domains_above(
+    method: str, request: Any, requested: set[str], state: FederationState
+) -> set[str]:
     """Returns the domains above the covered ones whose policies affect the answer."""
     if not _evaluates(method, request):
         return set()

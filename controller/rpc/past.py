@@ -31,12 +31,12 @@ from federation.errors import InvalidField
 from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, StreamId
-from federation.events.merge import Siblings, concurrent_writes, winner_of
+from federation.events.merge import Siblings, conflicting_writes, pick_winner
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
 from federation.state.retirement import retirement_key
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
 #: Maximum number of commits read for one answer. This takes some seconds; then the caller continues with a
@@ -92,7 +92,7 @@ class PastReader:
         self._commits: OrderedDict[int, event_pb2.Commit] = OrderedDict()
         self._ahead: dict[tuple[StreamId, int], bytes] = {}
         #: Where histories are followed back from. This need not be the newest state, so others may write meanwhile.
-        self.present = Scan(replica.state)
+        self.present = StateScan(replica.state)
         self._commits_read = 0
         self._bytes = 0
         #: Number of events that other events refer to, but that are no longer in the log.
@@ -200,7 +200,7 @@ class PastFacts:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         siblings: Mapping[Key, Siblings],
         authority: AuthorityTable,
         conflicts: ConflictLedger,
@@ -217,7 +217,7 @@ class PastFacts:
     def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning value of a key at the past time, ranked by the current state."""
         siblings = self.siblings(key)
-        return winner_of(key, siblings, self.state.rank) if siblings else None
+        return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
 async def facts_at(
@@ -317,7 +317,7 @@ async def _facts_of(
 
 
 def _conflicts_at(
-    reader: PastReader, state: State, siblings: dict[Key, Siblings], time_ms: int
+    reader: PastReader, state: FederationState, siblings: dict[Key, Siblings], time_ms: int
 ) -> ConflictLedger:
     """Returns the conflicts of some keys that had been recorded here by a given time, and which of them were open."""
     conflicts = ConflictLedger()
@@ -326,7 +326,7 @@ def _conflicts_at(
         recorded_ms = reader.time_ms(record) if key in siblings else None
         if recorded_ms is not None and recorded_ms <= time_ms:
             conflicts.recorded[conflict_id] = (key, write)
-            conflicts.record_concurrent(key, concurrent_writes(key, siblings[key], state.rank))
+            conflicts.record_concurrent(key, conflicting_writes(key, siblings[key], state.rank))
     return conflicts
 
 
@@ -337,7 +337,7 @@ async def _require_log_covers(replica: Replica, time_ms: int) -> None:
         raise too_far("the log of this controller begins later")
 
 
-def _with_ancestors(state: State, domains: Iterable[str]) -> list[str]:
+def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]:
     """Returns the domains and all their ancestors."""
     return list(
         dict.fromkeys(ancestor for d in domains for ancestor in state.authority.path_of(d) or (d,))
@@ -345,7 +345,7 @@ def _with_ancestors(state: State, domains: Iterable[str]) -> list[str]:
 
 
 async def _authority_at(
-    reader: PastReader, state: State, domains: Iterable[str], time_ms: int
+    reader: PastReader, state: FederationState, domains: Iterable[str], time_ms: int
 ) -> AuthorityTable:
     """Returns the authority records of some domains at a past time. The record of the root never changes."""
     table = AuthorityTable()
@@ -356,7 +356,7 @@ async def _authority_at(
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await siblings_at(reader, key, time_ms)
         if siblings:
-            table.put(winner_of(key, siblings, state.rank).body())
+            table.put(pick_winner(key, siblings, state.rank).body())
         elif present is not None and not present.parent and not state.siblings(key):
             table.put(present)
     return table
@@ -393,7 +393,9 @@ async def siblings_at(
     return joined(writes)
 
 
-def _node_and_policy_keys(state: State, subjects: Sequence[str], above: Iterable[str]) -> list[Key]:
+def _node_and_policy_keys(
+    state: FederationState, subjects: Sequence[str], above: Iterable[str]
+) -> list[Key]:
     """Returns the keys of nodes, in every domain they lived in, and of what some domains judge them by."""
     keys = [
         Key(domain, subject, aspect)
@@ -407,7 +409,7 @@ def _node_and_policy_keys(state: State, subjects: Sequence[str], above: Iterable
     return keys
 
 
-def governing_keys(state: State, domain: str) -> list[Key]:
+def governing_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the keys of what a domain judges its nodes by."""
     keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
     keys += policy_keys(state, domain)

@@ -6,7 +6,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import enum_name
 from souverix.v1 import data_policy_pb2, node_pb2
 
@@ -28,7 +28,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
         )
 
 
-def redact_restricted_data(state: State, node: node_pb2.Node, caller: Caller) -> None:
+def redact_restricted_data(state: FederationState, node: node_pb2.Node, caller: Caller) -> None:
     """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""

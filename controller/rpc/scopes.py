@@ -8,8 +8,8 @@ from typing import Any
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.replica.replica import Replica
-from federation.state.retirement import retired_after
-from federation.state.state import State
+from federation.state.retirement import domains_retired_after
+from federation.state.state import FederationState
 
 
 class Scope:
@@ -41,11 +41,11 @@ class Scope:
         return self._include_subtree and self._authority.is_within(domain, self._domain)
 
 
-def retired_since(state: State, request: Any) -> list[str]:
+def retired_since(state: FederationState, request: Any) -> list[str]:
     """Returns the domains that were retired after the `as_of_time` of a request; none if it asks for the present."""
     if not asks_for_past(request):
         return []
-    return retired_after(state, request.as_of_time.ToMilliseconds())
+    return domains_retired_after(state, request.as_of_time.ToMilliseconds())
 
 
 def asks_for_past(request: Any) -> bool:

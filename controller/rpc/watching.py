@@ -23,7 +23,7 @@ from controller.rpc.paging import encode_token, query_digest, read_token
 from federation.events.aspects import RETIREMENT
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.retirement import retirement_key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -87,7 +87,7 @@ class Watch(Generic[R]):
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         changes: Changes,
         view: View[R],
         request: Message,
@@ -215,7 +215,7 @@ class ResumeTokens:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         request: Message,
         log_nonce: bytes,
         lanes: Collection[Lane] = tuple(Lane),
@@ -252,7 +252,7 @@ def resume_position(token: str, query: str, kind: type[T], known: Container[T] |
     return position
 
 
-def settled_offset(state: State, lanes: Collection[Lane] = tuple(Lane)) -> int:
+def settled_offset(state: FederationState, lanes: Collection[Lane] = tuple(Lane)) -> int:
     """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams, and those
     of retired domains.
     """

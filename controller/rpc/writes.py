@@ -19,7 +19,7 @@ from controller.rpc.rules.table import RuleCheck
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_bound
 from federation.errors import AuthorityError, WrongState
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1.receipt_pb2 import WriteReceipt
 
 
@@ -151,7 +151,7 @@ def generated_id(caller: Caller, request_id: str, digits: int, *more: object) ->
     return hashlib.sha256(preimage.encode()).hexdigest()[:digits]
 
 
-def parent_of(state: State, domain: str) -> str:
+def parent_of(state: FederationState, domain: str) -> str:
     """Returns the parent of a domain. Raises `WrongState` for the root."""
     record = state.authority.records.get(domain)
     if record is None or not record.parent:

@@ -10,10 +10,12 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
 from controller.sync.strategy import strategy_of
-from federation.rules.authority import Permission
+from federation.rules.authority import AutonomyPermission
 
 
-def is_bound(replica: Replica, permissions: Iterable[Permission] = Permission) -> bool:
+def is_bound(
+    replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission
+) -> bool:
     """Tells whether this controller lacks one of some flags, cannot reach its parent, and is not on time."""
     config, table = replica.config, replica.state.authority
     record = table.records.get(config.controller.domain)

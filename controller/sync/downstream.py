@@ -11,7 +11,7 @@ from controller.config.sections import ControllerConfig
 from controller.fleet.connectivity.schedule import grace_s
 from federation.events import aspects
 from federation.events.identifiers import Lane
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from federation.sync.session import Session
 
 #: The control events that wait in the mode "batch". All others expire, or decide about trust and authority.
@@ -66,7 +66,7 @@ class Downstream:
         """Returns the most events in one run for a child; 0: the default."""
         return self._sections.get(child, self._default).batch_size
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Ends the wait if a commit holds something urgent for the child."""
         section, session = self._section, self.session
         of_others = (each for each in applied.streams if each.origin.controller != session.peer)

@@ -10,7 +10,7 @@ from functools import cache
 from controller.fleet.commands.delivery import TERMINAL, Target
 from controller.fleet.commands.messages import subject_of_command
 from federation.events.aspects import COMMAND, DELIVERY
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
@@ -21,7 +21,7 @@ _FINISHED = {int(state): state.name for state in TERMINAL}
 class CommandTraces:
     """Records the spans of the commands that one replica handles."""
 
-    def __init__(self, telemetry: Telemetry, state: State, controller: str) -> None:
+    def __init__(self, telemetry: Telemetry, state: FederationState, controller: str) -> None:
         self._telemetry = telemetry
         self._state = state
         self._controller = controller

@@ -1,1 +1,1 @@
-"""What an event is: identifiers, clocks, the codec, hash chains and the merge rule."""
+"""The event model: identifiers, clocks, encoding, hash chains and the merge rule."""

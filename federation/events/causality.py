@@ -1,9 +1,8 @@
-"""Contexts: which events of a key a writer had seen.
+"""Causal contexts, which record the earlier writes to a key that a writer had seen.
 
-They give the exact happened-before order without clocks.
-
-A context is a sorted tuple of dots, at most one per origin. These are dotted version vectors (Preguiça et al., 2010;
-Almeida et al., 2014), kept per key. In practice they have two or three entries. They are never pruned.
+Contexts give the exact happened-before order without relying on clocks. A context is a sorted tuple of dots (origin and
+sequence number), with at most one dot per origin. These are dotted version vectors (Preguiça et al., 2010; Almeida et
+al., 2014), tracked per key. They typically have two or three entries and are never pruned.
 """
 
 from __future__ import annotations
@@ -12,40 +11,42 @@ from collections.abc import Iterable
 
 from federation.events.identifiers import Dot, Origin
 
-Context = tuple[Dot, ...]
+CausalContext = tuple[Dot, ...]
 
-EMPTY: Context = ()
+EMPTY_CONTEXT: CausalContext = ()
 
 
-def covers(context: Context, dot: Dot) -> bool:
-    """Tells whether the writer with this context had seen the event."""
+def covers(context: CausalContext, dot: Dot) -> bool:
+    """Returns whether `context` includes the event identified by `dot`."""
     return has_seen(context, dot.origin, dot.sequence)
 
 
-def has_seen(context: Context, origin: Origin, number: int) -> bool:
-    """Like `covers`, with the origin and number of the event as separate arguments."""
-    for seen, sequence in context:
-        if seen == origin:
-            return number <= sequence
+def has_seen(context: CausalContext, origin: Origin, sequence: int) -> bool:
+    """Like `covers`, but takes the event's origin and sequence number as separate arguments."""
+    for seen_origin, seen_sequence in context:
+        if seen_origin == origin:
+            return sequence <= seen_sequence
     return False
 
 
-def join(seen: Iterable[tuple[Context, Dot]]) -> Context:
-    """Returns the context of a write whose writer has seen these events.
+def join(events: Iterable[tuple[CausalContext, Dot]]) -> CausalContext:
+    """Returns the causal context of a write that follows all the given events.
 
-    For each origin, it is the highest number in their contexts and their own dots.
+    The result contains the highest sequence number per origin across the events' contexts and dots.
     """
-    highest: dict[tuple[str, int], int] = {}
-    for context, dot in seen:
+    max_sequences: dict[tuple[str, int], int] = {}
+    for context, dot in events:
         for origin, sequence in (*context, dot):
-            if highest.get(origin, 0) < sequence:
-                highest[origin] = sequence
-    return tuple(sorted(Dot(origin, sequence) for origin, sequence in highest.items()))  # type: ignore[arg-type]
+            if max_sequences.get(origin, 0) < sequence:
+                max_sequences[origin] = sequence
+    return tuple(sorted(Dot(origin, sequence) for origin, sequence in max_sequences.items()))  # type: ignore[arg-type]
 
 
-def meet(left: Context, right: Context) -> Context:
-    """Returns the context of the events that both writers had seen."""
-    seen = dict(right)
+def meet(left: CausalContext, right: CausalContext) -> CausalContext:
+    """Returns the intersection of two contexts, that is, the events that both writers had seen."""
+    right_sequences = dict(right)
     return tuple(
-        Dot(origin, min(number, seen[origin])) for origin, number in left if origin in seen
+        Dot(origin, min(sequence, right_sequences[origin]))
+        for origin, sequence in left
+        if origin in right_sequences
     )

@@ -1,4 +1,4 @@
-"""Hash chains and seals of streams.
+"""Hash chains and seals, which make event streams tamper-evident.
 
 A seal is a signed checkpoint of a stream's hash chain.
 
@@ -6,7 +6,7 @@ A seal is a signed checkpoint of a stream's hash chain.
     h_n = SHA-256(h_{n-1}, event bytes)
     seal = signature over (tag, h_0, n, h_n)
 
-h_0 identifies the stream. So neither events nor seals can be copied into another stream.
+Because h_0 identifies the stream, neither events nor seals can be replayed in another stream.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ CHAIN_TAG = b"souverix.chain.v1\0"
 SEAL_TAG = b"souverix.seal.v1\0"
 GENESIS_TAG = b"souverix.genesis.v1\0"
 
-#: What stands in a run in place of an event that was removed because it was old (see `federation.storage.retention`).
+#: Placeholder for an event that compaction has removed from a run (see `federation.storage.retention`).
 REMOVED = b""
 
-#: Lanes whose old events can be removed. The others prove who was allowed to do what, and who did it.
-SHORTENED_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
+#: Lanes that can be compacted. The control and audit lanes are kept in full, as proof of permissions and actions.
+COMPACTABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
 
-#: Largest own run, in bytes. It is half the largest run that a peer accepts, so that one more event still fits.
+#: Maximum size of a locally written run. It is half of what a peer accepts, which leaves space for one more event.
 MAX_OWN_RUN_BYTES = 256 * 1024
 
 
@@ -39,14 +39,14 @@ class Signer(Protocol):
 
     @property
     def key_id(self) -> str:
-        """The id of the key, as named in seals."""
+        """The key ID that appears in seals."""
 
     def sign(self, message: bytes) -> bytes:
         """Signs a message."""
 
 
 class KeyPair(Signer, Protocol):
-    """A `Signer` that also has its public key."""
+    """A `Signer` that also exposes its public key."""
 
     @property
     def public_key(self) -> bytes:
@@ -57,16 +57,16 @@ class Verifier(Protocol):
     """Verifies signatures with raw public keys."""
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """Tells whether the signature is valid. Does not raise for an invalid one."""
+        """Returns whether the signature is valid. An invalid signature does not raise an exception."""
 
 
-#: Number of h_0 values in the cache. Every seal needs one, and a controller often sees the same few streams.
+#: Number of cached h_0 values. Every seal needs its stream's h_0, and most seals belong to a few streams.
 CHAIN_START_CACHE_SIZE = 16_384
 
 
 @functools.lru_cache(CHAIN_START_CACHE_SIZE)
 def chain_start(stream: StreamId) -> bytes:
-    """Returns h_0 of a stream, 32 bytes."""
+    """Returns the stream's initial 32-byte chain hash, h_0."""
     digest = hashlib.sha256(CHAIN_TAG)
     for part in (
         stream.domain,
@@ -80,26 +80,25 @@ def chain_start(stream: StreamId) -> bytes:
     return digest.digest()
 
 
-def extend(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
-    """Returns the chain hash after further events."""
+def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
+    """Returns the chain hash that results from appending `events`."""
     sha256 = hashlib.sha256
     for event in events:
         chain_hash = sha256(chain_hash + event).digest()
     return chain_hash
 
 
-def lacks_events(run: event_pb2.Run) -> bool:
-    """Tells whether old events were removed from a run."""
-    return REMOVED in run.events and int(run.stream.lane) in SHORTENED_LANES
+def has_removed_events(run: event_pb2.Run) -> bool:
+    """Returns whether compaction has removed events from the run."""
+    return REMOVED in run.events and int(run.stream.lane) in COMPACTABLE_LANES
 
 
 def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
-    """Tells whether the events of a run follow `chain_hash` and lead to the hash in its seal.
+    """Returns whether extending `chain_hash` with the run's events produces the hash in the run's seal.
 
-    The hash of a removed event cannot be computed. So a run that lacks events counts as good, and only its seal proves
-    it.
+    A compacted run always passes, because the hashes of its removed events cannot be computed.
     """
-    return extend(chain_hash, run.events) == run.seal.chain_hash or lacks_events(run)
+    return extend_chain(chain_hash, run.events) == run.seal.chain_hash or has_removed_events(run)
 
 
 def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
@@ -108,7 +107,14 @@ def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
 
 
 def seal(signer: Signer, stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Seal:
-    """Signs the chain up to one event."""
+    """Creates a seal by signing a stream's hash chain.
+
+    Args:
+        signer: The writer's signing key.
+        stream: The stream to seal.
+        sequence: The sequence number of the last event that the seal covers.
+        chain_hash: The chain hash after that event.
+    """
     return event_pb2.Seal(
         sequence=sequence,
         chain_hash=chain_hash,
@@ -117,37 +123,38 @@ def seal(signer: Signer, stream: StreamId, sequence: int, chain_hash: bytes) -> 
     )
 
 
-def sealed_runs(
+def build_sealed_runs(
     signer: Signer, stream: StreamId, chain_hash: bytes, writes: Sequence[Write]
 ) -> Iterator[tuple[event_pb2.Run, list[Write]]]:
-    """Splits consecutive writes that follow `chain_hash` into signed runs, and returns each run with its writes.
+    """Splits consecutive writes into signed runs, and yields each run together with its writes.
 
-    A run has at most `MAX_OWN_RUN_BYTES`, unless it consists of a single larger event.
+    `chain_hash` is the stream's hash before the first write. A run exceeds `MAX_OWN_RUN_BYTES` only if it consists of a
+    single larger event.
     """
-    for part in _split(writes):
-        events = [write.raw for write in part]
-        chain_hash = extend(chain_hash, events)
+    for batch in _split_by_size(writes):
+        events = [write.raw for write in batch]
+        chain_hash = extend_chain(chain_hash, events)
         run = event_pb2.Run(
             stream=stream_to_message(stream),
-            first_sequence=part[0].sequence,
+            first_sequence=batch[0].sequence,
             events=events,
-            seal=seal(signer, stream, part[-1].sequence, chain_hash),
+            seal=seal(signer, stream, batch[-1].sequence, chain_hash),
         )
-        yield run, part
+        yield run, batch
 
 
-def _split(writes: Sequence[Write]) -> Iterator[list[Write]]:
-    part: list[Write] = []
-    size = 0
+def _split_by_size(writes: Sequence[Write]) -> Iterator[list[Write]]:
+    batch: list[Write] = []
+    size_bytes = 0
     for write in writes:
-        if part and size + len(write.raw) > MAX_OWN_RUN_BYTES:
-            yield part
-            part, size = [], 0
-        part.append(write)
-        size += len(write.raw)
-    yield part
+        if batch and size_bytes + len(write.raw) > MAX_OWN_RUN_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(write)
+        size_bytes += len(write.raw)
+    yield batch
 
 
-def key_id_of(public_key: bytes) -> str:
-    """Returns the id of a public key: the first 16 hexadecimal digits of its SHA-256."""
+def compute_key_id(public_key: bytes) -> str:
+    """Returns the ID of a public key: the first 16 hexadecimal digits of its SHA-256 hash."""
     return hashlib.sha256(public_key).hexdigest()[:16]

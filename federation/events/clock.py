@@ -1,37 +1,37 @@
-"""The hybrid logical clock of one origin.
+"""The hybrid logical clock (HLC) that timestamps an origin's events.
 
-The wall clock's time is passed in as an argument.
+A timestamp consists of milliseconds since the epoch, shifted left by `COUNTER_BITS`, plus a counter. Counter overflow
+carries into the milliseconds. The caller supplies the wall-clock time.
 
-Source: Kulkarni et al., "Logical Physical Clocks" (2014). In addition, the clock limits how far a remote timestamp can
-move it forward. A timestamp is milliseconds since the epoch, shifted left by `COUNTER_BITS`, plus a counter. If the
-counter overflows, it carries into the milliseconds.
+The design follows Kulkarni et al., "Logical Physical Clocks" (2014), and also limits how far a remote timestamp can
+advance the clock.
 """
 
 from __future__ import annotations
 
 COUNTER_BITS = 16
 
-#: Largest lead of the hybrid clock over its wall clock, in milliseconds. It holds after a remote timestamp and after
-#: the wall clock was set back. It allows for the normal skew between hosts with NTP. It is too small for a wrong clock
-#: to affect others much, or to have a lasting effect after it was corrected.
+#: Maximum lead of the HLC over the wall clock, whether caused by a remote timestamp or by the wall clock stepping back.
+#: It tolerates normal NTP skew, but is small enough that a wrong clock has little effect on other controllers and no
+#: lasting effect once it is corrected.
 MAX_AHEAD_MS = 500
 
 
-def stamp_of(wall_ms: int) -> int:
-    """Returns the lowest timestamp of a millisecond."""
+def ms_to_hlc(wall_ms: int) -> int:
+    """Converts milliseconds since the epoch to the lowest HLC timestamp in that millisecond."""
     return wall_ms << COUNTER_BITS
 
 
-def wall_ms_of(stamp: int) -> int:
-    """Returns the millisecond of a timestamp."""
+def hlc_to_ms(stamp: int) -> int:
+    """Converts an HLC timestamp to milliseconds since the epoch."""
     return stamp >> COUNTER_BITS
 
 
 class HybridClock:
-    """Gives timestamps that follow the wall clock and the timestamps seen from others, within `MAX_AHEAD_MS`.
+    """Issues timestamps that track the wall clock, and remote timestamps up to `MAX_AHEAD_MS` ahead of it.
 
-    Timestamps go back only if the wall clock was set back by more than that. This is safe, because contexts and not
-    timestamps say which event has seen which.
+    Timestamps decrease only if the wall clock steps back by more than that limit. This is safe because causal order
+    comes from contexts, not timestamps.
     """
 
     def __init__(self, last: int = 0) -> None:
@@ -39,29 +39,29 @@ class HybridClock:
 
     def tick(self, wall_ms: int) -> int:
         """Returns the timestamp of a new local event."""
-        self.last = max(self._bounded(wall_ms) + 1, stamp_of(wall_ms))
+        self.last = max(self._bounded(wall_ms) + 1, ms_to_hlc(wall_ms))
         return self.last
 
     def read(self, wall_ms: int) -> int:
-        """Returns the current time to report to others, without creating a new timestamp."""
-        return max(self._bounded(wall_ms), stamp_of(wall_ms))
+        """Returns the current timestamp without advancing the clock."""
+        return max(self._bounded(wall_ms), ms_to_hlc(wall_ms))
 
     def observe(self, remote: int, wall_ms: int) -> None:
-        """Moves the clock forward to a remote timestamp, within the limit."""
-        self.last = max(self._bounded(wall_ms), min(remote, _highest(wall_ms)))
+        """Advances the clock to a remote timestamp, but no more than `MAX_AHEAD_MS` past the wall clock."""
+        self.last = max(self._bounded(wall_ms), min(remote, _max_timestamp(wall_ms)))
 
     def is_from_future(self, remote: int, wall_ms: int) -> bool:
-        """Tells whether a timestamp is further ahead than normal clock skew explains."""
-        return remote > _highest(wall_ms)
+        """Returns whether a remote timestamp is further ahead than normal clock skew can explain."""
+        return remote > _max_timestamp(wall_ms)
 
     def _bounded(self, wall_ms: int) -> int:
-        """Returns the last timestamp, or the highest allowed one if the wall clock was set back.
+        """Returns the last timestamp, clamped to the maximum allowed value if the wall clock has stepped back.
 
-        The counter continues within the highest allowed millisecond.
+        Within the last allowed millisecond, the counter keeps increasing.
         """
-        is_ahead = wall_ms_of(self.last) > wall_ms + MAX_AHEAD_MS
-        return _highest(wall_ms) if is_ahead else self.last
+        is_ahead = hlc_to_ms(self.last) > wall_ms + MAX_AHEAD_MS
+        return _max_timestamp(wall_ms) if is_ahead else self.last
 
 
-def _highest(wall_ms: int) -> int:
-    return stamp_of(wall_ms + MAX_AHEAD_MS)
+def _max_timestamp(wall_ms: int) -> int:
+    return ms_to_hlc(wall_ms + MAX_AHEAD_MS)

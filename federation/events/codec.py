@@ -1,6 +1,6 @@
-"""Decodes event bytes into `Write`s and encodes new events.
+"""Decodes serialized events into `Write` tuples, and encodes new events.
 
-Bytes of received events are never changed, because hashes and signatures cover them.
+The bytes of a received event are never modified, because hashes and signatures cover them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
 from federation.events.aspects import DECLARED
-from federation.events.causality import EMPTY, Context
+from federation.events.causality import EMPTY_CONTEXT, CausalContext
 from federation.events.identifiers import LANES, Aspect, B, Dot, Lane, Origin, StreamId, as_dot
 from federation.events.invalid_values import remove_invalid
 from souverix.internal.v1 import aspect_pb2, event_pb2
@@ -25,14 +25,16 @@ Term = tuple[int, ...]
 
 _Body = TypeVar("_Body")
 
-#: Stream names kept between messages, because they come with every run and acknowledgement.
-STREAMS_KEPT: Final = 16_384
+#: Number of cached stream IDs. Every run and acknowledgement carries a stream ID.
+STREAM_ID_CACHE_SIZE: Final = 16_384
 
-#: Events that are remembered as valid: those of some thousand nodes, in about 4 MiB.
-VALID_EVENTS_KEPT: Final = 65_536
+#: Number of cached validation results. This covers a few thousand nodes in about 4 MiB.
+VALIDATION_CACHE_SIZE: Final = 65_536
 
 
-def _unknown(name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention) -> Aspect:
+def _placeholder_aspect(
+    name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention
+) -> Aspect:
     options = aspect_pb2.AspectOptions(
         lane=lane,
         backlog=aspect_pb2.BACKLOG_KIND_MESSAGE,
@@ -43,18 +45,23 @@ def _unknown(name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention) 
     return Aspect(name, Empty, options)
 
 
-#: Aspects of events whose bodies only later releases know, by lane. They are merged, stored and passed on like others,
-#: so that nothing is lost, but have no effect. The audit lane has none: its events are not merged.
+#: Placeholder aspects, by lane, for event types introduced by a later release. Such events are merged, stored and
+#: forwarded so that nothing is lost, but have no other effect. The audit lane needs no placeholder because its events
+#: are not merged.
 UNKNOWN_ASPECTS: Final = {
     aspect.lane: aspect
     for aspect in (
-        _unknown("unknown_control", stream_pb2.LANE_CONTROL, aspect_pb2.RETENTION_UNSPECIFIED),
-        _unknown("unknown_state", stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE),
-        _unknown("unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS),
+        _placeholder_aspect(
+            "unknown_control", stream_pb2.LANE_CONTROL, aspect_pb2.RETENTION_UNSPECIFIED
+        ),
+        _placeholder_aspect("unknown_state", stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE),
+        _placeholder_aspect(
+            "unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS
+        ),
     )
 }
 
-#: All aspects by name, in the order of event.proto, and then `UNKNOWN_ASPECTS`.
+#: All aspects by name, in event.proto order, followed by `UNKNOWN_ASPECTS`.
 ASPECTS: Final[dict[str, Aspect]] = {
     str(aspect): aspect for aspect in (*DECLARED, *UNKNOWN_ASPECTS.values())
 }
@@ -68,68 +75,68 @@ BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
 
 
 class Write(NamedTuple, Generic[B]):
-    """One event, as the merge sees it. A tuple for speed: a backlog creates hundreds of thousands per second."""
+    """A decoded event. It is a tuple for speed, because replaying a backlog creates over 100,000 per second."""
 
     origin: Origin
     sequence: int
     stamp: int
     subject: str
     aspect: Aspect[B]
-    context: Context
+    context: CausalContext
     term: Term
     request_id: str
     principal: str
     unconfirmed: bool
-    resolves: Context
+    resolves: CausalContext
     raw: bytes
-    #: Digest of the method and content of the request that caused the write; empty if there was no request.
+    #: Digest of the originating request's method and content, or empty if the write did not come from a request.
     request_digest: bytes = b""
 
     @property
     def dot(self) -> Dot:
-        """The id of the write among the writes of its key."""
+        """The origin and sequence number, which identify this write among the writes to its key."""
         return Dot(self.origin, self.sequence)
 
     @property
     def last_write_wins(self) -> bool:
-        """Whether its writer marked it with that strategy. Only ranks need this, so it is decoded on demand."""
+        """Whether the write was made under the last-write-wins strategy. Decoded on demand, for ranking only."""
         return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
 
     @property
     def beside_master(self) -> bool:
-        """Whether it is marked last-write-wins, and its writer did not claim to be the master-of-record."""
+        """Whether this is a last-write-wins write by a controller that was not acting as master-of-record."""
         return self.last_write_wins and self.event().beside_master
 
     def event(self) -> event_pb2.Event:
-        """Returns the whole event."""
+        """Parses and returns the full event message."""
         return event_pb2.Event.FromString(self.raw)
 
     def body(self) -> B:
-        """Returns the value: the body message of the aspect, without invalid values."""
+        """Returns the event's body message, with invalid values removed."""
         body: Any = getattr(_parse(self.raw), self.aspect)
-        known_as = hash(self.raw)
-        if known_as not in _valid_events and not remove_invalid(body):
-            _remember_valid(known_as)
+        event_hash = hash(self.raw)
+        if event_hash not in _valid_events and not remove_invalid(body):
+            _remember_valid(event_hash)
         return body  # type: ignore[no-any-return]
 
     def unchecked_body(self) -> B:
-        """Like `body`, in a tenth of the time, for a caller that reads only values that it has checked."""
+        """Like `body`, but ten times faster because it skips validation. The caller must check any value it uses."""
         return getattr(_parse(self.raw), self.aspect)  # type: ignore[no-any-return]
 
     def body_as(self, aspect: Aspect[_Body]) -> _Body:
-        """Like `body`, typed by the aspect that the caller has found. Raises `TypeError` if the write has another."""
+        """Like `body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
         if self.aspect != aspect:
-            raise TypeError(f"a write of {self.aspect} is read as {aspect}")
+            raise TypeError(f"cannot read a {self.aspect} write as {aspect}")
         return self.body()  # type: ignore[return-value]
 
 
-#: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than
-#: parsing. The hash has 64 bits and a key that only this process knows.
+#: Hashes of events known to contain no invalid values. Most events are read several times, and validation costs more
+#: than parsing. The 64-bit hash is keyed with a per-process secret.
 _valid_events: Final[set[int]] = set()
 
 
 def _remember_valid(event_hash: int) -> None:
-    if len(_valid_events) >= VALID_EVENTS_KEPT:
+    if len(_valid_events) >= VALIDATION_CACHE_SIZE:
         _valid_events.clear()
     _valid_events.add(event_hash)
 
@@ -140,60 +147,71 @@ _parse_rare_fields = event_pb2.RunRareFields.FromString
 _new: Final[Callable[[type, tuple[Any, ...]], Any]] = tuple.__new__
 
 #: The aspects of each lane, by name.
-_ASPECTS_OF_LANE: Final[dict[Lane, dict[str | None, Aspect]]] = {
+_ASPECTS_BY_LANE: Final[dict[Lane, dict[str | None, Aspect]]] = {
     lane: {name: aspect for name, aspect in ASPECTS.items() if aspect.lane is lane} for lane in Lane
 }
 
-#: Smallest number of events in a run that are parsed together. For fewer, it costs more than it saves.
+#: Minimum run length for batch decoding. Shorter runs are faster to decode one event at a time.
 MIN_BATCH_DECODE_EVENTS: Final = 4
 
-#: Builds a `Write` from a tuple of its fields, in their order.
+#: Fast `Write` constructor that takes a tuple of all fields in order.
 as_write: Final[Callable[[tuple[Any, ...]], Write]] = functools.partial(tuple.__new__, Write)
 
 
 class EventDecoder:
-    """Decodes events of many streams. Equal origins share one object."""
+    """Decodes events from any stream, interning `Origin` objects to save memory."""
 
     def __init__(self) -> None:
         self._origins: dict[tuple[str, int], Origin] = {}
 
     def decode(self, stream: StreamId, sequence: int, raw: bytes) -> Write | None:
-        """Returns the write of an event, or None for a removed event and for an unknown body in the audit lane. Raises
-        `InvalidWrite` if the bytes are not an event, or if the aspect belongs to another lane.
+        """Decodes one event. Returns None for a compacted event, or for an unknown event type in the audit lane.
+
+        Raises:
+            InvalidWrite: If the bytes are not an event, or the event's aspect belongs in another lane.
         """
         try:
             event = _parse(raw)
         except DecodeError as error:
-            raise InvalidWrite(f"event {sequence} of {stream} is not a protobuf Event") from error
-        aspect = aspect_in(stream, event)
+            raise InvalidWrite(
+                f"event {sequence} of {stream} is not a valid Event message"
+            ) from error
+        aspect = event_aspect(stream, event)
         return None if aspect is None else self._write(stream.origin, sequence, event, aspect, raw)
 
     def decode_run(
         self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
     ) -> list[Write | None]:
-        """Decodes the events of a run, like `decode`, but together: that takes a third of the time per event."""
+        """Like `decode`, but decodes a whole run in one pass, which is three times faster per event."""
         first = run.first_sequence
         if len(events) < MIN_BATCH_DECODE_EVENTS:
-            return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
+            return [
+                self.decode(stream, sequence, raw) for sequence, raw in enumerate(events, first)
+            ]
         data = run.SerializeToString()
         try:
-            parsed = _parse_run(data).events[:]
-            # Reading a field costs as much as building the write. So fields that no event has are not read.
-            used = _parse_rare_fields(data).events
+            parsed_events = _parse_run(data).events[:]
+            # Reading a field costs as much as building the write, so skip the fields that no event in the run sets.
+            rare_fields = _parse_rare_fields(data).events
         except DecodeError:
-            # One of them is not a valid event, or it has the maximum nesting depth. Check each one separately.
-            return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
-        origin, of_lane = stream.origin, _ASPECTS_OF_LANE[stream.lane]
-        has_others, has_request = bool(used.context), bool(used.request_id or used.request_digest)
-        is_usual = not (used.resolves or used.unconfirmed)
+            # An event is invalid or at the maximum nesting depth. Fall back to decoding one event at a time.
+            return [
+                self.decode(stream, sequence, raw) for sequence, raw in enumerate(events, first)
+            ]
+        origin, lane_aspects = stream.origin, _ASPECTS_BY_LANE[stream.lane]
+        has_context, has_request = (
+            bool(rare_fields.context),
+            bool(rare_fields.request_id or rare_fields.request_digest),
+        )
+        can_use_fast_path = not (rare_fields.resolves or rare_fields.unconfirmed)
         writes: list[Write | None] = []
         term: Term = ()
         term_list: list[int] = []
-        for number, event, raw in zip(count(first), parsed, events, strict=False):
-            aspect = of_lane.get(event.WhichOneof("body"))
-            if aspect is None or not is_usual or (has_others and event.context):
-                aspect = aspect_in(stream, event)
-                writes.append(self._write(origin, number, event, aspect, raw) if aspect else None)
+        for sequence, event, raw in zip(count(first), parsed_events, events, strict=False):
+            aspect = lane_aspects.get(event.WhichOneof("body"))
+            if aspect is None or not can_use_fast_path or (has_context and event.context):
+                aspect = event_aspect(stream, event)
+                writes.append(self._write(origin, sequence, event, aspect, raw) if aspect else None)
                 continue
             if event.term != term_list:
                 term_list = event.term[:]
@@ -201,16 +219,16 @@ class EventDecoder:
             own_seen = event.own_seen
             fields = (
                 origin,
-                number,
+                sequence,
                 event.stamp,
                 event.subject,
                 aspect,
-                (_new(Dot, (origin, own_seen)),) if own_seen else EMPTY,
+                (_new(Dot, (origin, own_seen)),) if own_seen else EMPTY_CONTEXT,
                 term,
                 event.request_id if has_request else "",
                 event.principal,
                 False,
-                EMPTY,
+                EMPTY_CONTEXT,
                 raw,
                 event.request_digest if has_request else b"",
             )
@@ -220,28 +238,28 @@ class EventDecoder:
     def decode_stored(
         self, origin: Origin, sequence: int, raw: bytes, lane: int = 0
     ) -> Write | None:
-        """Like `decode`, for an event that already took effect earlier. Only an unknown body needs its `lane`."""
+        """Like `decode`, for an event that was already applied. `lane` is needed only for an unknown event type."""
         event = _parse(raw)
         name = event.WhichOneof("body")
         aspect = ASPECTS[name] if name else UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT))
         return self._write(origin, sequence, event, aspect, raw) if aspect else None
 
     def origin(self, controller: str, incarnation: int) -> Origin:
-        """Returns the shared object for an origin."""
+        """Returns the interned `Origin` for a controller and incarnation."""
         name = (controller, incarnation)
-        known = self._origins.get(name)
-        if known is None:
-            known = self._origins[name] = Origin(*name)
-        return known
+        interned = self._origins.get(name)
+        if interned is None:
+            interned = self._origins[name] = Origin(*name)
+        return interned
 
     def _write(
         self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes
     ) -> Write:
-        others, own_seen, resolves = event.context, event.own_seen, event.resolves
-        context = self._dots(others) if others else EMPTY
+        other_dots, own_seen, resolves = event.context, event.own_seen, event.resolves
+        context = self._dots(other_dots) if other_dots else EMPTY_CONTEXT
         if own_seen:
-            own = as_dot((origin, own_seen))
-            context = tuple(sorted((*context, own))) if context else (own,)
+            own_dot = as_dot((origin, own_seen))
+            context = tuple(sorted((*context, own_dot))) if context else (own_dot,)
         return as_write(
             (
                 origin,
@@ -254,13 +272,13 @@ class EventDecoder:
                 event.request_id,
                 event.principal,
                 event.unconfirmed,
-                self._dots(resolves) if resolves else EMPTY,
+                self._dots(resolves) if resolves else EMPTY_CONTEXT,
                 raw,
                 event.request_digest,
             ),
         )
 
-    def _dots(self, messages: Any) -> Context:
+    def _dots(self, messages: Any) -> CausalContext:
         origins = self._origins
         dots = []
         for message in messages:
@@ -272,19 +290,22 @@ class EventDecoder:
         return tuple(dots)
 
 
-def aspect_named(name: str) -> Aspect:
-    """Returns the aspect of a name. An undeclared one, as of a later release, keeps its name and has no effect."""
-    return ASPECTS.get(name) or _unknown(name, stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE)
+def aspect_by_name(name: str) -> Aspect:
+    """Looks up an aspect by name. An unknown name, such as one from a later release, gets an inert placeholder."""
+    return ASPECTS.get(name) or _placeholder_aspect(
+        name, stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE
+    )
 
 
-def aspect_in(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
-    """Returns the aspect of an event, or None for a removed event and for an unknown body in the audit lane.
+def event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
+    """Returns an event's aspect, or None for a compacted event or an unknown event type in the audit lane.
 
-    Raises `InvalidWrite` if the aspect belongs to another lane.
+    Raises:
+        InvalidWrite: If the aspect belongs in another lane.
     """
     name = event.WhichOneof("body")
     if name is None:
-        # A removed event (see `federation.storage.retention`) is empty, and has no subject either.
+        # A compacted event (see `federation.storage.retention`) is empty, so it also has no subject.
         return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
     aspect = ASPECTS[name]
     if aspect.lane is not stream.lane:
@@ -301,65 +322,72 @@ def encode_event(
     body: Any,
     *,
     stamp: int,
-    context: Context,
+    context: CausalContext,
     term: Term,
     request_id: str,
     principal: str,
     unconfirmed: bool,
-    resolves: Context,
+    resolves: CausalContext,
     report: tuple[str, int, int] | None,
     moved_from: event_pb2.MovedFrom | None,
     request_digest: bytes = b"",
-    deletes: Context | None = None,
+    deletes: CausalContext | None = None,
     last_write_wins: bool = False,
     is_master: bool = True,
 ) -> bytes:
-    """Returns the bytes of a new event. `deletes` is given for a deletion only.
+    """Serializes a new event. The arguments correspond to the fields of `Event`.
 
-    The body is serialised separately and appended, which saves a copy.
+    Pass `deletes` only for a deletion. The body is serialized separately and appended, which avoids a copy.
     """
-    head = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
-    _put_context(head, origin, context)
+    header = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
+    _set_context(header, origin, context)
     if request_id:
-        head.request_id = request_id
-        head.request_digest = request_digest
+        header.request_id = request_id
+        header.request_digest = request_digest
     if unconfirmed:
-        head.unconfirmed = True
+        header.unconfirmed = True
     if resolves:
-        head.resolves.extend(dot_to_message(dot) for dot in resolves)
+        header.resolves.extend(dot_to_message(dot) for dot in resolves)
     if last_write_wins:
-        head.last_write_wins = True
-        head.beside_master = unconfirmed or not is_master
+        header.last_write_wins = True
+        header.beside_master = unconfirmed or not is_master
     if deletes is not None:
-        head.deletes.extend(dot_to_message(dot) for dot in deletes)
+        header.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:
-        head.report_source, head.report_sequence, head.report_paid_until_ms = report
+        header.report_source, header.report_sequence, header.report_paid_until_ms = report
     if moved_from is not None:
-        head.moved_from.CopyFrom(moved_from)
+        header.moved_from.CopyFrom(moved_from)
     value: bytes = body.SerializeToString()
-    return b"".join((head.SerializeToString(), BODY_TAGS[aspect], _varint(len(value)), value))
+    return b"".join(
+        (header.SerializeToString(), BODY_TAGS[aspect], _encode_varint(len(value)), value)
+    )
 
 
-def with_context(raw: bytes, origin: Origin, context: Context, resolves: Context) -> bytes:
-    """Returns the bytes of an event with another writer, context and `resolves`."""
+def with_context(
+    raw: bytes, origin: Origin, context: CausalContext, resolves: CausalContext
+) -> bytes:
+    """Re-encodes an event for a new origin, replacing its causal context and its `resolves` list."""
     event = _parse(raw)
     del event.context[:]
     del event.resolves[:]
     event.own_seen = 0
-    _put_context(event, origin, context)
+    _set_context(event, origin, context)
     event.resolves.extend(dot_to_message(dot) for dot in resolves)
     return event.SerializeToString()
 
 
 def with_audit_stamp(write: Write, audit_stamp: int) -> Write:
-    """Returns a draft that names its audit entry. Protobuf merges concatenated messages, so nothing is parsed."""
+    """Returns a copy of an uncommitted write that refers to its audit entry by timestamp.
+
+    Protobuf merges concatenated messages, so the field can be appended without parsing the event.
+    """
     stamped = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
     if hash(write.raw) in _valid_events:
         _remember_valid(hash(stamped))  # The body is unchanged, so it needs no second validation.
     return write._replace(raw=stamped)
 
 
-def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> None:
+def _set_context(event: event_pb2.Event, origin: Origin, context: CausalContext) -> None:
     for dot in context:
         if dot.origin == origin:
             event.own_seen = dot.sequence
@@ -367,7 +395,7 @@ def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> No
             event.context.append(dot_to_message(dot))
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     """Encodes a length as a protobuf varint: seven bits per byte, lowest first."""
     encoded = bytearray()
     while number > 0x7F:
@@ -380,13 +408,13 @@ def _varint(number: int) -> bytes:
 #: The tag before each body on the wire: field number and wire type.
 _LENGTH_DELIMITED: Final = 2
 BODY_TAGS: Final = {
-    field.name: _varint(field.number << 3 | _LENGTH_DELIMITED)
+    field.name: _encode_varint(field.number << 3 | _LENGTH_DELIMITED)
     for field in event_pb2.Event.DESCRIPTOR.oneofs_by_name["body"].fields
 }
 
 
 def stream_to_message(stream: StreamId) -> stream_pb2.StreamId:
-    """Converts a stream name to its wire form."""
+    """Converts a stream ID to its protobuf message."""
     return stream_pb2.StreamId(
         domain=stream.domain,
         controller=stream.origin.controller,
@@ -396,22 +424,24 @@ def stream_to_message(stream: StreamId) -> stream_pb2.StreamId:
 
 
 def stream_from_message(message: stream_pb2.StreamId) -> StreamId:
-    """Converts the wire form to a stream name. Raises `InvalidWrite` if a part is missing or the lane is unknown."""
-    return _stream_named(message.domain, message.controller, message.incarnation, message.lane)
+    """Converts a protobuf stream ID. Raises `InvalidWrite` if a field is missing or the lane is unknown."""
+    return _build_stream_id(message.domain, message.controller, message.incarnation, message.lane)
 
 
-@functools.lru_cache(STREAMS_KEPT)
-def _stream_named(domain: str, controller: str, incarnation: int, number: int) -> StreamId:
-    lane = LANES.get(number)
+@functools.lru_cache(STREAM_ID_CACHE_SIZE)
+def _build_stream_id(domain: str, controller: str, incarnation: int, lane_number: int) -> StreamId:
+    lane = LANES.get(lane_number)
     if lane is None:
-        raise InvalidWrite(f"lane {number} is not known")
+        raise InvalidWrite(f"invalid stream ID: unknown lane {lane_number}")
     if not domain or not controller or incarnation < 1:
-        raise InvalidWrite("a stream needs a domain, a controller and an incarnation from 1")
+        raise InvalidWrite(
+            "invalid stream ID: domain and controller are required, and incarnation must be at least 1"
+        )
     return StreamId(domain, Origin(controller, incarnation), lane)
 
 
 def dot_to_message(dot: Dot) -> event_pb2.Dot:
-    """Converts a dot to its wire form."""
+    """Converts a dot to its protobuf message."""
     return event_pb2.Dot(
         controller=dot.origin.controller, incarnation=dot.origin.incarnation, sequence=dot.sequence
     )

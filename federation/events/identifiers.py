@@ -1,6 +1,6 @@
-"""Names of streams, events and keys.
+"""Identifiers for streams, events and keys.
 
-They are named tuples, not dataclasses, because they are dictionary keys on the hot path and hash at C speed.
+They are named tuples rather than dataclasses because they are dictionary keys on the hot path, and tuples hash in C.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from souverix.internal.v1 import aspect_pb2, event_pb2
 
 
 class Lane(enum.IntEnum):
-    """The part of a domain's history to which an event belongs. The numbers are those of the wire format."""
+    """An event category with its own streams. The values match the wire format."""
 
     CONTROL = 1
     STATE = 2
@@ -32,14 +32,14 @@ LANES = {int(lane): lane for lane in Lane}
 
 
 class Origin(NamedTuple):
-    """A writer of streams: a controller and the incarnation of its log."""
+    """The writer of a stream: a controller and the incarnation of its log."""
 
     controller: str
     incarnation: int
 
 
 class StreamId(NamedTuple):
-    """The events of one domain, origin and lane, numbered from 1 without gaps."""
+    """Identifies a stream: the events of one domain, origin and lane, numbered consecutively from 1."""
 
     domain: str
     origin: Origin
@@ -47,37 +47,37 @@ class StreamId(NamedTuple):
 
 
 class Dot(NamedTuple):
-    """The id of one event among the writes of a key: its origin and its number in the stream."""
+    """Identifies an event among the writes to a key, by its origin and sequence number."""
 
     origin: Origin
     sequence: int
 
 
-#: The message that is the body of an aspect's events. Without it, a type stands for any aspect.
+#: The body message type of an aspect's events. Omit the type parameter to accept any aspect.
 B = TypeVar("B", default=Any)
 
 
 class Aspect(str, Generic[B]):
-    """A kind of event. `federation.events.aspects` has one constant for each, generated from `Event.body`.
+    """An event type. The constants in `federation.events.aspects` are generated from `Event.body`.
 
-    An aspect equals its name, which is how snapshots and the API refer to it.
+    An aspect compares equal to its name, which is how snapshots and the API refer to it.
     """
 
     __slots__ = ("backlog_kind", "contested", "grow_only", "lane", "message", "options")
 
     message: type[B]
-    #: The declaration. The attributes below repeat the parts that the hot paths read.
+    #: The options declared in event.proto. The attributes below cache the options that hot paths read.
     options: aspect_pb2.AspectOptions
     lane: Lane
-    #: True if concurrent values are a conflict for operators.
+    #: True if concurrent values are reported to operators as a conflict.
     contested: bool
     #: True if no write supersedes another, so that a key keeps all its values.
     grow_only: bool
-    #: What the replication lag counts it as: message, config, policy or version.
+    #: The category under which sync debt reports these events: message, config, policy or version.
     backlog_kind: str
 
     def __new__(cls, name: str, message: type[B], options: aspect_pb2.AspectOptions) -> Aspect[B]:
-        """Raises `ValueError` if the options name no lane."""
+        """Creates an aspect. Raises `ValueError` if `options` does not specify a lane."""
         aspect = super().__new__(cls, name)
         aspect.message, aspect.options = message, options
         aspect.lane = Lane(options.lane)
@@ -92,64 +92,64 @@ class Aspect(str, Generic[B]):
 
     @classmethod
     def declared(cls, name: str, message: type[B]) -> Aspect[B]:
-        """Returns the aspect that a field of `Event.body` declares."""
+        """Creates the aspect declared by the `Event.body` field called `name`."""
         options: Any = event_pb2.Event.DESCRIPTOR.fields_by_name[name].GetOptions()
         return cls(name, message, options.Extensions[aspect_pb2.aspect])
 
-    def read(self, facts: _Facts, domain: str, subject: str) -> B | None:
-        """Returns the current value of this aspect of a subject, or None if it was never written."""
-        winner = facts.winner(as_key((domain, subject, self)))
+    def read(self, reader: _ValueReader, domain: str, subject: str) -> B | None:
+        """Returns the subject's current value for this aspect, or None if it was never written."""
+        winner = reader.winner(as_key((domain, subject, self)))
         return winner.body() if winner is not None else None
 
-    def require(self, facts: _Facts, domain: str, subject: str) -> B:
-        """Like `read`, for a value that must be there. Raises `NotFound` if it is not."""
-        return Key(domain, subject, self).require(facts)
+    def require(self, reader: _ValueReader, domain: str, subject: str) -> B:
+        """Like `read`, but raises `NotFound` if there is no value."""
+        return Key(domain, subject, self).require(reader)
 
 
 class Key(NamedTuple, Generic[B]):
-    """What a write replaces: one aspect of one subject in the stream's domain. No stream writes to another domain."""
+    """The unit that a write replaces: one aspect of one subject. A stream writes only keys in its own domain."""
 
     domain: str
     subject: str
     aspect: Aspect[B]
 
-    def read(self, facts: _Facts) -> B | None:
+    def read(self, reader: _ValueReader) -> B | None:
         """Returns the current value of the key, or None if it was never written."""
-        winner = facts.winner(self)
+        winner = reader.winner(self)
         return winner.body() if winner is not None else None
 
-    def require(self, facts: _Facts) -> B:
-        """Like `read`, for a value that must be there. Raises `NotFound` if it is not."""
-        value = self.read(facts)
+    def require(self, reader: _ValueReader) -> B:
+        """Like `read`, but raises `NotFound` if there is no value."""
+        value = self.read(reader)
         if value is None:
             raise NotFound(
-                f"no {self.aspect} of {self.subject} in {self.domain} is known here",
+                f"{self.aspect} of {self.subject} not found in domain {self.domain}",
                 subject=self.subject,
             )
         return value
 
 
-class _Written(Protocol):
+class _HasBody(Protocol):
     def body(self) -> Any: ...
 
 
-class _Facts(Protocol):
-    """A state, a proposal, or the facts of a past time."""
+class _ValueReader(Protocol):
+    """A source of current values: the state, a proposal or a point-in-time view."""
 
-    def winner(self, key: Key) -> _Written | None: ...
+    def winner(self, key: Key) -> _HasBody | None: ...
 
 
-#: Build a name from a tuple of its parts. The named tuple's own constructor is Python code and slower: it costs a tenth
-#: of the time to decode an event.
+#: Fast constructors that take a tuple of fields. The generated named tuple constructor runs in Python, and would
+#: account for a tenth of the time spent decoding an event.
 as_dot: Callable[[tuple[Any, ...]], Dot] = partial(tuple.__new__, Dot)
 as_key: Callable[[tuple[Any, ...]], Key] = partial(tuple.__new__, Key)
 
-#: Ids of nodes, domains, policies and controllers are DNS labels, so that they fit into host names and SPIFFE paths.
+#: Node, domain, policy and controller IDs are DNS labels, so that they can be used in host names and SPIFFE paths.
 ID_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def is_valid_id(text: str) -> bool:
-    """Tells whether `text` may name a node, a domain, a policy or a controller."""
+    """Returns whether `text` is a valid node, domain, policy or controller ID."""
     return ID_PATTERN.fullmatch(text) is not None
 
 
@@ -167,6 +167,6 @@ class Identity:
         return Origin(self.controller, self.incarnation)
 
 
-def controller_id_of(domain: str) -> str:
-    """Returns the id that the controller of a new domain gets."""
+def controller_id_for_domain(domain: str) -> str:
+    """Returns the controller ID to assign to a new domain."""
     return f"{domain}-control"

@@ -1,10 +1,25 @@
-"""The merge of concurrent writes.
+"""Merges concurrent writes to a key, and picks the same winner on every controller.
 
-The state of a key is the set of writes that no other write has seen. A merge builds the union of two sets and removes
-the writes that another one has seen. So merging is commutative, associative and idempotent: the order in which events
-arrive does not matter, and no concurrent write is lost silently.
+Invariant: a key holds exactly the writes that are not in another write's causal context. These are the key's
+*siblings*. Merging takes the union of two sets of writes and drops the superseded ones, so it is commutative,
+associative and idempotent. Arrival order does not matter, and no concurrent write is silently lost.
 
-A grow-only aspect keeps every write, whatever the others claim to have seen.
+For example, controllers A and B both have write A1, and then write to the same key during a partition:
+
+    write  context    siblings after the merge
+    A1     {}         A1
+    A2     {A1}       A2         A2 supersedes A1.
+    B1     {A1}       A2, B1     Neither has seen the other, so they conflict.
+    A3     {A2, B1}   A3         A3 has seen both, which resolves the conflict.
+
+While there are several siblings, readers see the one with the highest `Precedence`: the latest authority term, then the
+highest weight, then the latest timestamp. The origin and sequence number break ties.
+
+Grow-only aspects are the exception to the invariant: they keep every write, regardless of contexts.
+
+The sibling set is a multi-value register (Shapiro et al., "A comprehensive study of Convergent and Commutative
+Replicated Data Types", 2011) built on dotted version vectors (`federation.events.causality`). The precedence rules are
+specific to Souverix.
 """
 
 from __future__ import annotations
@@ -15,7 +30,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from federation.events.aspects import EXISTENCE
-from federation.events.causality import Context, has_seen, join
+from federation.events.causality import CausalContext, has_seen, join
 from federation.events.codec import Term, Write
 from federation.events.identifiers import B, Dot, Key, as_dot
 from souverix.v1 import conflict_pb2
@@ -24,31 +39,31 @@ Siblings = tuple[Write[B], ...]
 
 
 class Weight(enum.IntEnum):
-    """Orders the concurrent values of one term before their times do.
+    """Ranks concurrent writes within one authority term, before their timestamps are compared.
 
-    It follows from the marks of one event alone. So the order is total, also across a change of the domain's conflict
-    strategy, and such a change turns no earlier winner.
+    The weight depends only on the event's own flags. The order therefore remains total when a domain changes its
+    conflict strategy, and the change does not affect existing conflicts.
     """
 
-    #: Stands for the change of a role binding that was deleted at the same time. It ranks without a term, too.
+    #: Represents an update to a role binding that was concurrently deleted. It loses regardless of its term.
     YIELDS = 0
-    #: Written under autonomy with the strategy master-wins, or demoted by a move or a transfer.
+    #: Written autonomously under the master-wins strategy, or demoted by a move or an authority transfer.
     LAST = 1
-    #: Written with the strategy last-write-wins, by any controller.
+    #: Written by any controller under the last-write-wins strategy.
     EQUAL = 2
-    #: Written by the master-of-record with the strategy master-wins.
+    #: Written by the master-of-record under the master-wins strategy.
     FIRST = 3
 
 
-def weight_of(*, unconfirmed: bool, last_write_wins: bool) -> Weight:
-    """Returns the weight of a write with these marks."""
+def write_weight(*, unconfirmed: bool, last_write_wins: bool) -> Weight:
+    """Returns the weight of a write with the given flags."""
     if last_write_wins:
         return Weight.EQUAL
     return Weight.LAST if unconfirmed else Weight.FIRST
 
 
 class Precedence(NamedTuple):
-    """The precedence among concurrent values. The greatest wins, and is the same at every controller."""
+    """The sort key for concurrent writes. The highest value wins, and every controller computes the same values."""
 
     #: Authority term.
     term: Term
@@ -58,74 +73,81 @@ class Precedence(NamedTuple):
 
 Rank = Callable[[Key, Write], Precedence]
 
-#: The results of `why_wins` for people. "It" is the winner.
+#: User-facing explanations for the results of `find_win_reason`. "It" refers to the winning value.
 WIN_EXPLANATIONS = {
-    conflict_pb2.WIN_REASON_LATER_TERM: "its authority term is later",
-    conflict_pb2.WIN_REASON_MASTER_WINS: "the master-of-record wrote it, under the strategy master-wins",
+    conflict_pb2.WIN_REASON_LATER_TERM: "it was written in a later authority term",
+    conflict_pb2.WIN_REASON_MASTER_WINS: "it was written by the master-of-record under the master-wins strategy",
     conflict_pb2.WIN_REASON_OTHER_RANKS_LAST: (
-        "the other value was written under autonomy with the strategy master-wins, "
-        "or demoted by a move or a transfer"
+        "the other value was written autonomously under the master-wins strategy, or was demoted by "
+        "a move or an authority transfer"
     ),
     conflict_pb2.WIN_REASON_LATER_WRITE: "it was written later",
-    conflict_pb2.WIN_REASON_TIE_BREAK: "it was written at the same time, and its controller sorts last",
-    conflict_pb2.WIN_REASON_REVOCATION: "it revokes rights, and no concurrent change gives them back",
+    conflict_pb2.WIN_REASON_TIE_BREAK: "the timestamps are equal, and the tie was broken by controller ID",
+    conflict_pb2.WIN_REASON_REVOCATION: (
+        "it revokes permissions, and revocations take precedence over concurrent changes"
+    ),
 }
 
 
 def merge(siblings: Siblings, write: Write) -> Siblings:
-    """Returns the concurrent values of a key after one more write.
+    """Merges `write` into a key's concurrent values, and returns the new values.
 
-    Returns the same object if the key already holds the write, or a write that has seen it.
+    Returns `siblings` itself if the write is a duplicate or is already superseded.
     """
     if write.aspect.grow_only:
-        return siblings if write.dot in (each.dot for each in siblings) else (*siblings, write)
+        return (
+            siblings if write.dot in (sibling.dot for sibling in siblings) else (*siblings, write)
+        )
     origin, sequence, context = write.origin, write.sequence, write.context
     if len(siblings) == len(context) == 1:
-        # The usual case: the write has seen just the held value, which had seen nothing as late as the write.
-        [before] = siblings
-        seen = before.context
+        # Fast path: the write directly follows the only current value, whose context cannot include the write.
+        [current] = siblings
+        current_context = current.context
         if (
-            context[0] == (before.origin, before.sequence)
-            and before.sequence < sequence
-            and (not seen or (len(seen) == 1 and seen[0].sequence < sequence))
+            context[0] == (current.origin, current.sequence)
+            and current.sequence < sequence
+            and (
+                not current_context
+                or (len(current_context) == 1 and current_context[0].sequence < sequence)
+            )
         ):
             return (write,)
     concurrent = []
     for sibling in siblings:
-        number = sibling.sequence
-        if sibling.origin == origin and number == sequence:
+        sibling_sequence = sibling.sequence
+        if sibling.origin == origin and sibling_sequence == sequence:
             return siblings
         if has_seen(sibling.context, origin, sequence):
             return siblings
-        if not has_seen(context, sibling.origin, number):
+        if not has_seen(context, sibling.origin, sibling_sequence):
             concurrent.append(sibling)
     return (*concurrent, write) if concurrent else (write,)
 
 
-def context_of(siblings: Siblings) -> Context:
-    """Returns the context of a new write whose writer has seen these values."""
+def context_after(siblings: Siblings) -> CausalContext:
+    """Returns the causal context for a new write that supersedes all of `siblings`."""
     if not siblings:
         return ()
     if len(siblings) == 1:
-        [only] = siblings
-        origin, sequence, context = only.origin, only.sequence, only.context
-        # The usual case is a series of writes by one origin. The last number covers all earlier ones.
+        [current] = siblings
+        origin, sequence, context = current.origin, current.sequence, current.context
+        # Fast path: when one origin made all the writes, its latest sequence number covers the earlier ones.
         if not context or (
             len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence
         ):
             return (as_dot((origin, sequence)),)
-    return join((s.context, s.dot) for s in siblings)
+    return join((sibling.context, sibling.dot) for sibling in siblings)
 
 
-def winner_of(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
-    """Returns the write with the highest precedence. The highest origin and event number break a tie."""
+def pick_winner(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
+    """Returns the write with the highest precedence. Ties go to the highest origin and sequence number."""
     if len(siblings) == 1:
         return siblings[0]
     return max(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence))
 
 
-def why_wins(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
-    """Returns the first criterion in which the winner ranks above the loser."""
+def find_win_reason(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
+    """Returns the first criterion by which the winner outranks the loser."""
     if loser.weight is Weight.YIELDS and winner.weight is not Weight.YIELDS:
         return conflict_pb2.WIN_REASON_REVOCATION
     if winner.term != loser.term:
@@ -139,34 +161,36 @@ def why_wins(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
     return conflict_pb2.WIN_REASON_TIE_BREAK
 
 
-def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
+def conflicting_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
     """Returns the conflicting writes, winner first, or an empty tuple if there is no conflict.
 
-    A forwarded write can be executed twice. Writes of one request therefore count as one, the highest. Writes with
-    equal values are no conflict: whichever wins, nothing is lost.
+    A forwarded request can be executed twice, so only the highest-ranked write of each request is considered. Writes
+    with equal values do not conflict, because nothing is lost whichever wins.
     """
     if len(siblings) < 2 or not key.aspect.contested:
         return ()
-    ordered = sorted(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence), reverse=True)
-    seen: set[tuple[str, str, bytes]] = set()
+    ranked_writes = sorted(
+        siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence), reverse=True
+    )
+    seen_requests: set[tuple[str, str, bytes]] = set()
     writes = []
-    for sibling in ordered:
+    for sibling in ranked_writes:
         request = (sibling.principal, sibling.request_id, sibling.request_digest)
-        if sibling.request_id and request in seen:
+        if sibling.request_id and request in seen_requests:
             continue
-        seen.add(request)
+        seen_requests.add(request)
         writes.append(sibling)
     value = _comparable_value(writes[0])
     return tuple(writes) if any(_comparable_value(write) != value for write in writes[1:]) else ()
 
 
 def _comparable_value(write: Write) -> Any:
-    """Returns the value to compare. For `existence`, the creation time does not matter."""
+    """Returns the value to compare when detecting conflicts. For `existence`, only the `exists` flag matters."""
     return write.body_as(EXISTENCE).exists if write.aspect == EXISTENCE else write.body()
 
 
-def etag_of(siblings: Siblings, winner: Write) -> str:
-    """Returns a digest of the concurrent values and the winner. It changes when either changes."""
+def compute_etag(siblings: Siblings, winner: Write) -> str:
+    """Returns a key's etag, which changes whenever its concurrent values or their winner change."""
     digest = hashlib.sha256()
     for dot in sorted(s.dot for s in siblings):
         digest.update(f"{dot.origin.controller}/{dot.origin.incarnation}/{dot.sequence}\n".encode())
@@ -176,8 +200,8 @@ def etag_of(siblings: Siblings, winner: Write) -> str:
     return digest.hexdigest()[:20]
 
 
-def conflict_id_of(key: Key, dots: Iterator[Dot] | tuple[Dot, ...]) -> str:
-    """Returns a digest of the key and its concurrent event numbers. It is the same at every controller."""
+def compute_conflict_id(key: Key, dots: Iterator[Dot] | tuple[Dot, ...]) -> str:
+    """Derives a conflict ID from the key and the conflicting dots. Every controller computes the same ID."""
     digest = hashlib.sha256("\0".join(key).encode())
     for dot in sorted(dots):
         digest.update(f"\0{dot.origin.controller}/{dot.origin.incarnation}/{dot.sequence}".encode())

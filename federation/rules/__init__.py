@@ -1,1 +1,1 @@
-"""Which events count: authority, keys and validity."""
+"""The rules that determine which events are valid: authority, signing keys and revocations."""

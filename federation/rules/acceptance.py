@@ -1,9 +1,11 @@
-"""Decides whether a received run may take effect.
+"""Decides whether a received run of events can be applied.
 
-The decision depends on positions in the log, never on the time of arrival. A run takes effect when three things are in
-effect here: the key that signed it, the grant of its writer, and the terms that it names. Until then it is PENDING. It
-is QUARANTINED if no fact that is still on its way to everyone can make it valid. In both cases it is kept without
-effect and checked again whenever control facts change. So the result depends on the facts, not on their order.
+A run is applied once this controller has applied its three prerequisites: the signing key, the writer's grant, and the
+authority terms that its events refer to. Until then the run is PENDING. If no record that is still replicating could
+make the run valid, it is QUARANTINED. In both cases the run is stored unapplied and rechecked whenever control records
+change.
+
+The checks use stream positions and never arrival times, so the result does not depend on the order of delivery.
 """
 
 from __future__ import annotations
@@ -21,21 +23,21 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     RUN_DECISION,
 )
-from federation.events.chain import key_id_of, seal_message
+from federation.events.chain import compute_key_id, seal_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
-from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, ends_of
+from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, index_stream_ends
 from federation.rules.root_succession import ROOT_UNKNOWN
 from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 
-#: Facts that only a controller above the domain may write. The exception is the root's own certificate authority, which
-#: the root's controller writes.
+#: Aspects that only an upstream controller may write in a domain. The exception is the root domain's CA, which the root
+#: controller writes itself.
 GRANTING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.writer)
 
-#: The granting aspects that are about a controller. The writer must be above that controller.
+#: The granting aspects that target a specific controller. Their writer must be upstream of that controller.
 BATCH_DECISION_ASPECTS = frozenset(
     aspect
     for aspect in DECLARED
@@ -43,7 +45,7 @@ BATCH_DECISION_ASPECTS = frozenset(
 )
 
 
-#: Reasons for which a run is pending. For every other reason, it is quarantined.
+#: Reasons that leave a run pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
     {
         KEY_UNKNOWN,
@@ -59,7 +61,7 @@ PENDING_REASONS = frozenset(
 def adopt_genesis(
     write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable
 ) -> bool:
-    """Puts the root's key and authority record in force. Returns whether `write` is the valid genesis."""
+    """If `write` is the valid genesis, installs the root domain's key and authority record, and returns True."""
     if write is None or write.aspect != GENESIS or write.sequence != 1:
         return False
     genesis: facts_pb2.Genesis = write.body()
@@ -83,22 +85,22 @@ def check_run(
     *,
     verified: bool,
 ) -> str:
-    """Returns why a run may not take effect, by its key and its writer's grant, or an empty string if it may.
+    """Checks a run's signature and its writer's grant. Returns a rejection reason, or an empty string if valid.
 
-    `first` is its first event that is not in effect yet, with number `first_sequence`. `verified` says that the seal
-    was verified before.
+    `first` is the run's first unapplied event, and `first_sequence` is its sequence number. Set `verified` if the
+    seal's signature has already been checked.
     """
     controller = stream.origin.controller
     if not keys.knows(controller, seal.key_id):
         adopt_genesis(first, stream, keys, table)
         if not keys.knows(controller, seal.key_id):
-            begins = first is not None and first.aspect == GENESIS
-            return ROOT_UNKNOWN if begins else KEY_UNKNOWN
+            is_genesis = first is not None and first.aspect == GENESIS
+            return ROOT_UNKNOWN if is_genesis else KEY_UNKNOWN
     if not verified and not keys.is_seal_valid(stream, seal):
         return "SEAL_INVALID"
     domain = stream.domain
     if table.path_of(domain) is None:
-        parent = _parent_of_new(stream, first)
+        parent = _declared_parent(stream, first)
         if not parent or not _is_within_any(
             table, parent, keys.domains_of_key(controller, seal.key_id)
         ):
@@ -107,43 +109,47 @@ def check_run(
     return keys.check_entitlement(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
 
 
-def restating_key(
+def find_anchor_key(
     stream: StreamId,
     seal: event_pb2.Seal,
     writes: Iterable[Write | None],
     keys: KeyRing,
     table: AuthorityTable,
 ) -> str:
-    """Returns the known key on whose authority the first of `writes` takes effect, although the seal's key is unknown.
+    """Returns the ID of a known key that authorizes the first of `writes`, in a run signed with an unknown key.
 
-    The writes must begin with restated successions that lead from that key to the seal's, and that key must still be
-    valid here. So a replaced key cannot name a second successor. Otherwise returns an empty string.
+    A controller restates the key rotations that it lost in a restore, and signs them with its newest key. The writes
+    must start with such restated successions, leading from a known key to the seal's key. The known key must still be
+    valid, so that a replaced key cannot appoint a second successor. Returns an empty string if these conditions are not
+    met.
     """
-    restated = []
+    successions = []
     for write in writes:
         if write is None or write.aspect != KEY_SUCCESSION or not write.body().restated:
             break
-        restated.append(write)
+        successions.append(write)
     controller, domain = stream.origin.controller, stream.domain
     proof = find_proof(
         KeyName(controller, domain, seal.key_id),
-        [write.body().endorsement for write in reversed(restated)],
+        [write.body().endorsement for write in reversed(successions)],
         lambda key: keys.knows(controller, key.key_id),
     )
     if proof is None or not proof.endorsements:
         return ""
     if any((link.controller, link.domain) != (controller, domain) for link in proof.endorsements):
-        return ""  # A key also endorses the keys that it grants to other controllers.
-    anchor, sequence = proof.anchor.key_id, restated[0].sequence
+        return ""  # Reject endorsements of keys that were granted to other controllers.
+    anchor, sequence = proof.anchor.key_id, successions[0].sequence
     if keys.check_entitlement(stream, domain, sequence, sequence, anchor, table):
         return ""
-    proven = proof.verify(keys.verifier, keys.public_key(controller, anchor) or b"")
+    proven_key = proof.verify(keys.verifier, keys.public_key(controller, anchor) or b"")
     message = seal_message(stream, seal.sequence, seal.chain_hash)
-    return anchor if proven and keys.verifier.verify(proven, message, seal.signature) else ""
+    return (
+        anchor if proven_key and keys.verifier.verify(proven_key, message, seal.signature) else ""
+    )
 
 
-def _parent_of_new(stream: StreamId, first: Write | None) -> str:
-    """Returns the parent in the authority record that begins a new domain's control stream, or ""."""
+def _declared_parent(stream: StreamId, first: Write | None) -> str:
+    """Returns the parent domain if `first` is the authority record of the stream's domain, or an empty string."""
     if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
         return ""
     record: authority_pb2.AuthorityRecord = first.body()
@@ -153,13 +159,14 @@ def _parent_of_new(stream: StreamId, first: Write | None) -> str:
 def check_event(
     stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable
 ) -> str:
-    """Returns why an event of a valid run may not take effect, or an empty string if it may.
+    """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
 
-    Checks its term, and whether its writer may state this kind of fact. `seal` is the seal of the run.
+    The event's authority term must be known, and its writer must be permitted to write the aspect. `seal` is the seal
+    of the enclosing run.
     """
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
-        reason = check_decision(stream, write, keys, table)
+        reason = check_granting_write(stream, write, keys, table)
     elif write.aspect == ADMISSION:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_SUCCESSION:
@@ -171,17 +178,26 @@ def check_event(
     return reason
 
 
-def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
-    """Returns why the writer of a fact of `GRANTING_ASPECTS` may not state it, or an empty string if it may."""
+def check_granting_write(
+    stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable
+) -> str:
+    """Checks that an event's writer is permitted to write it. Returns a rejection reason, or an empty string.
+
+    Args:
+        stream: The stream that contains the event.
+        write: An event whose aspect is in `GRANTING_ASPECTS`.
+        keys: The key grants, which determine the domains that each controller serves.
+        table: The domain tree.
+    """
     author = stream.origin.controller
-    if stream.domain in keys.domains_of(author) and not _is_root_authority(stream, write, table):
+    if stream.domain in keys.domains_of(author) and not _is_root_ca_write(stream, write, table):
         return "SELF_GRANT"
     body = write.body()
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
     if write.aspect == AUTHORITY:
-        known = table.record_of(stream.domain)
-        if known is not None and known.parent != body.parent:
+        existing_record = table.record_of(stream.domain)
+        if existing_record is not None and existing_record.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect == KEY_GRANT:
         # A key in an ancestor's name would let the author forge that ancestor's events and cap their timestamps.
@@ -189,34 +205,40 @@ def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: Authori
         if not keys.domains_of(body.controller).isdisjoint(ancestors):
             return "NOT_ABOVE_ORIGIN"
     elif write.aspect in BATCH_DECISION_ASPECTS:
-        if not _is_above(author, body.controller, stream.domain, keys, table):
+        if not _is_upstream(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
-        if write.aspect == RUN_DECISION and not _is_decision(body):
+        if write.aspect == RUN_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
     return ""
 
 
-def _is_root_authority(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
-    """Tells whether the root's controller names its own certificate authority, because no other could."""
+def _is_root_ca_write(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
+    """Returns whether the write sets the root domain's CA, for which there is no upstream controller."""
     return write.aspect == CERTIFICATE_AUTHORITY and table.path_of(stream.domain) == (
         stream.domain,
     )
 
 
-def _is_above(
+def _is_upstream(
     author: str, controller: str, domain: str, keys: KeyRing, table: AuthorityTable
 ) -> bool:
-    """Tells whether `author` is above `controller` in a domain: no grant to `controller` is as high or higher. Grants
-    above a domain are known here before anything that is written below them.
+    """Returns whether `author` is strictly upstream of `controller` on the path to `domain`.
+
+    This requires that `controller` has no grant at the author's level or higher. The answer is reliable because grants
+    in ancestor domains are known before any event written below them.
     """
-    below = keys.domains_of(controller)
+    controller_domains = keys.domains_of(controller)
     return any(
-        table.is_within(domain, above) and not any(table.is_within(above, d) for d in below)
-        for above in keys.domains_of(author)
+        table.is_within(domain, author_domain)
+        and not any(
+            table.is_within(author_domain, controller_domain)
+            for controller_domain in controller_domains
+        )
+        for author_domain in keys.domains_of(author)
     )
 
 
-def _is_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
+def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     return (
         body.lane in LANES
         and body.decision
@@ -226,13 +248,16 @@ def _is_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
 
 
 def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing) -> str:
-    """Only the controller itself may name its next key. It must also name the last event signed with the old key."""
+    """Checks a key rotation. Returns a rejection reason, or an empty string if it is valid.
+
+    A controller may rotate only its own key, and must specify the last event signed with the old key.
+    """
     body: facts_pb2.KeySuccession = write.body()
-    end = ends_of(body.controller, body.ends).get(stream)
+    end = index_stream_ends(body.controller, body.ends).get(stream)
     is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream
         and (body.controller, body.incarnation) == stream.origin
-        and body.old_key_id != body.key_id == key_id_of(body.public_key)
+        and body.old_key_id != body.key_id == compute_key_id(body.public_key)
     )
     if not is_valid or end is None:
         return "SUCCESSION_INVALID"
@@ -255,7 +280,7 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys
 def _check_root_succession(
     stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
 ) -> str:
-    """Any writer may state a change of the root key in the root domain, because both roots sign it."""
+    """Checks a root key rotation. Any writer may publish it in the root domain, because both root keys sign it."""
     if table.path_of(stream.domain) != (stream.domain,):
         return "WRONG_DOMAIN"
     rejection = keys.roots.rejection_reason(body)
@@ -265,16 +290,22 @@ def _check_root_succession(
 def _check_timestamp_cap(
     stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable
 ) -> str:
-    """Only the origin and controllers above it may cap its timestamps: others could win every conflict."""
+    """Checks a timestamp cap. Returns a rejection reason, or an empty string if it is valid.
+
+    Only the origin and its upstream controllers may cap the origin's timestamps. Otherwise, any controller could use
+    caps to win every conflict.
+    """
     if record.lane not in LANES:
         return "LANE_UNKNOWN"
     if record.controller == stream.origin.controller:
         return ""
-    above = keys.domains_of(stream.origin.controller)
-    below = keys.domains_of(record.controller)
-    if not below:
+    author_domains = keys.domains_of(stream.origin.controller)
+    capped_domains = keys.domains_of(record.controller)
+    if not capped_domains:
         return "KEY_UNKNOWN"
-    if not any(_is_within_any(table, domain, above - {domain}) for domain in below):
+    if not any(
+        _is_within_any(table, domain, author_domains - {domain}) for domain in capped_domains
+    ):
         return "NOT_ABOVE_ORIGIN"
     return ""
 

@@ -1,13 +1,26 @@
-"""Decides which controller may declare desired state in which domain.
+"""Tracks which controller may write desired state in each domain, and ranks writes by authority term.
 
-`AuthorityTable` holds the authority records in force. It does not check whether a link is up; the caller passes that
-in.
+Invariant: every change of a domain's master-of-record raises the domain's term. A write from the new term outranks any
+concurrent write from before the change, regardless of timestamps.
 
-A domain's term is the path of terms from the root to the domain. Terms are compared lexicographically, and only within
-one domain. A record's `since` is the term in which the unbroken tenure of its master began. The master's events
-from then on rank at the current term. So a change of authority higher in the tree does not demote a domain whose master
-stayed the same. Under the strategy last-write-wins this holds for the events of other writers, too. Otherwise such a
-change would lift the master's value above a later one.
+A term is a path with one counter for each domain from the root down. Terms are compared lexicographically, and only
+within one domain. For example, in the tree global > region > zone:
+
+    event                               zone's term   zone's `since`
+    The zone is created.                (1, 1, 1)     (1, 1, 1)
+    The region's authority is moved.    (1, 2, 1)     (1, 1, 1)
+    The zone's authority is moved.      (1, 2, 2)     (1, 2, 2)
+
+Suppose that the zone's controller is disconnected throughout, and keeps writing at (1, 1, 1). `since` is the term in
+which the current master-of-record's tenure started, and its writes from that tenure rank at the current term. After the
+second step, the zone's writes therefore rank at (1, 2, 1): a transfer higher in the tree does not demote them. After
+the third step they rank at (1, 1, 1), and lose to the writes of the new master-of-record.
+
+Last-write-wins writes that other controllers make during the tenure are promoted in the same way. Otherwise, an
+upstream transfer would let the master-of-record's value beat a later write.
+
+Terms serve the same purpose as in Raft (Ongaro and Ousterhout, 2014), but are assigned upstream instead of by election.
+Term paths and promotion are specific to Souverix.
 """
 
 from __future__ import annotations
@@ -16,20 +29,20 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from federation.errors import AuthorityError, OutOfReach, WrongState
+from federation.errors import AuthorityError, DomainOutOfScope, WrongState
 from federation.events.codec import Term, Write
 from souverix.v1 import authority_pb2
 
 
-class Permission(enum.Enum):
-    """The autonomy flag that lets a controller write an aspect although it is not the master-of-record."""
+class AutonomyPermission(enum.Enum):
+    """An autonomy flag, which allows certain writes by a controller that is not the master-of-record."""
 
     OPERATE = "can_operate_isolated"
     POLICIES = "can_modify_policies"
     VERSIONS = "can_deploy_versions"
 
 
-class Placement(enum.Enum):
+class WriteRoute(enum.Enum):
     """Where a write is executed."""
 
     LOCAL = "local"
@@ -41,28 +54,28 @@ class Placement(enum.Enum):
 class WriteDecision:
     """Where a write is executed, and the domain's master-of-record."""
 
-    place: Placement
+    place: WriteRoute
     master: str
 
 
 class AuthorityTable:
-    """The authority records in force and the domain tree that they form.
+    """The active authority records and the domain tree that they form.
 
-    Assumption: domains are only added and keep their parents. `federation.rules.acceptance` refuses a record that names
-    another parent for a known domain.
+    The table assumes that domains are only added and never change parents. `federation.rules.acceptance` rejects any
+    record that changes the parent of a known domain.
 
-    A retired domain leaves `records`, and the tree that `children_of` and `subtree_of` walk. So whoever counts, lists
-    or waits for domains does not see it. It keeps its path and its terms, because its events are still checked and
+    A retired domain is removed from `records`, and from the results of `children_of` and `subtree_of`, so it is not
+    counted, listed or waited for. Its path and terms remain available, because its events must still be checked and
     ranked.
     """
 
     def __init__(self) -> None:
-        #: The records of the domains that are not retired.
+        #: Authority records of active domains.
         self.records: dict[str, authority_pb2.AuthorityRecord] = {}
-        #: The records of the domains in `retirements`, and of all below them.
+        #: Authority records of the domains in `retirements` and their descendants.
         self.retired: dict[str, authority_pb2.AuthorityRecord] = {}
         self.retirements: set[str] = set()
-        #: domain -> the highest term of all its records, also of those that lost against a concurrent one.
+        #: The highest term seen for each domain, including terms of records that lost a conflict.
         self.highest_terms: dict[str, int] = {}
         self._paths: dict[str, tuple[str, ...] | None] = {}
         self._terms: dict[str, Term] = {}
@@ -72,7 +85,7 @@ class AuthorityTable:
         self._children: dict[str, list[str]] = {}
 
     def put(self, record: authority_pb2.AuthorityRecord) -> None:
-        """Puts a record in force."""
+        """Makes `record` the active authority record of its domain."""
         domain = record.domain
         self.records[domain] = record
         self.note_term(record)
@@ -81,21 +94,21 @@ class AuthorityTable:
             self._remove_subtree(domain)
 
     def retire(self, domain: str) -> None:
-        """Retires a domain and all below it, also those whose records arrive later."""
+        """Retires a domain and its descendants, including descendants whose records arrive later."""
         self.retirements.add(domain)
         if domain in self.records:
             self._remove_subtree(domain)
 
     def record_of(self, domain: str) -> authority_pb2.AuthorityRecord | None:
-        """Returns the record of a domain, retired or not. None: its id is not known here."""
+        """Returns the authority record of an active or retired domain, or None if the domain is unknown."""
         return self.records.get(domain) or self.retired.get(domain)
 
     def _remove_subtree(self, domain: str) -> None:
-        removed = [domain]
-        for each in removed:
-            if each in self.records:
-                removed.extend(self.children_of(each))
-                self.retired[each] = self.records.pop(each)
+        subtree = [domain]
+        for member in subtree:
+            if member in self.records:
+                subtree.extend(self.children_of(member))
+                self.retired[member] = self.records.pop(member)
         self._clear_caches()
 
     def _clear_caches(self) -> None:
@@ -107,126 +120,137 @@ class AuthorityTable:
         self._children.clear()
 
     def note_term(self, record: authority_pb2.AuthorityRecord) -> None:
-        """Notes the term of a record, whether or not it is in force."""
+        """Updates the domain's highest known term from `record`, which need not be the active record."""
         self.highest_terms[record.domain] = max(
             self.highest_terms.get(record.domain, 0), record.term
         )
 
     def is_known(self, domain: str, term: Term) -> bool:
-        """Tells whether a controller that knows no other records can have written under a term.
+        """Returns whether the authority records known to this controller can account for `term`.
 
-        Such a controller may have known a record that lost later, together with newer ones of the domains above.
+        The term may exceed the active one: its writer may have seen a record that later lost a conflict, combined with
+        newer records of ancestor domains.
         """
         if term <= self.term_of(domain):
             return True
-        return term <= tuple(self.highest_terms[at] for at in self.path_of(domain) or ())
+        return term <= tuple(
+            self.highest_terms[ancestor] for ancestor in self.path_of(domain) or ()
+        )
 
     def path_of(self, domain: str) -> tuple[str, ...] | None:
-        """Returns the domains from the root to this one, or None while a part of the path is unknown."""
+        """Returns the domain IDs from the root down to `domain`, or None if part of the path is unknown."""
         if domain in self._paths:
             return self._paths[domain]
         path: list[str] = []
-        at = domain
-        while at not in path:
-            record = self.record_of(at)
+        ancestor = domain
+        while ancestor not in path:
+            record = self.record_of(ancestor)
             if record is None:
                 self._paths[domain] = None
                 return None
-            path.append(at)
+            path.append(ancestor)
             if not record.parent:
-                found = tuple(reversed(path))
-                self._paths[domain] = found
-                return found
-            at = record.parent
+                root_path = tuple(reversed(path))
+                self._paths[domain] = root_path
+                return root_path
+            ancestor = record.parent
         self._paths[domain] = None
         return None
 
     def term_of(self, domain: str) -> Term:
-        """Returns the term path in force. Empty while the path to the root is unknown."""
-        known = self._terms.get(domain)
-        if known is not None:
-            return known
+        """Returns the domain's current term path, or an empty tuple if its path to the root is unknown."""
+        cached = self._terms.get(domain)
+        if cached is not None:
+            return cached
         term: Term = ()
-        for at in self.path_of(domain) or ():
-            # A record also holds the terms above it, as its writer knew them. After a log was set back, these can be
-            # newer than the terms known here.
-            record = self.records.get(at) or self.retired[at]
+        for ancestor in self.path_of(domain) or ():
+            # A record also carries the ancestors' terms as its writer knew them. After a log rollback, these can be
+            # newer than the ancestor records in this table.
+            record = self.records.get(ancestor) or self.retired[ancestor]
             term = max((*term, record.term), tuple(record.since))
         self._terms[domain] = term
         return term
 
     def controllers_above(self, domain: str) -> tuple[str, ...]:
-        """Returns the controllers of the domain and of the domains above it, nearest first.
+        """Returns the controllers of `domain` and its ancestors, nearest first.
 
-        While the path to the root is unknown, returns only the controller of the domain itself.
+        If the path to the root is unknown, only the domain's own controller is returned.
         """
-        known = self._controllers.get(domain)
-        if known is not None:
-            return known
-        records = (self.record_of(at) for at in reversed(self.path_of(domain) or (domain,)))
-        found = tuple(r.controller for r in records if r is not None and r.controller)
-        self._controllers[domain] = found
-        return found
+        cached = self._controllers.get(domain)
+        if cached is not None:
+            return cached
+        records = (
+            self.record_of(ancestor) for ancestor in reversed(self.path_of(domain) or (domain,))
+        )
+        controllers = tuple(
+            record.controller for record in records if record is not None and record.controller
+        )
+        self._controllers[domain] = controllers
+        return controllers
 
     def domains_represented_by(self, controller: str) -> frozenset[str]:
-        """Returns the domains for which this controller is the nearest one, in the domain itself or above it."""
-        known = self._represented.get(controller)
-        if known is None:
-            known = self._represented[controller] = frozenset(
+        """Returns the domains whose nearest controller, searching from the domain upwards, is `controller`."""
+        domains = self._represented.get(controller)
+        if domains is None:
+            domains = self._represented[controller] = frozenset(
                 domain
                 for domain in self.records
                 if (self.controllers_above(domain) or ("",))[0] == controller
             )
-        return known
+        return domains
 
     def rank_term(self, domain: str, write: Write) -> Term:
-        """Returns the term at which a write ranks: its own, or the current one if it was made during the present
-        tenure, by the master-of-record or, under the strategy last-write-wins, beside it. The write of a rival
-        master is neither.
+        """Returns the authority term to use when ranking `write` against concurrent writes.
+
+        A write made during the current master-of-record's tenure is promoted to the current term if it came from the
+        master-of-record, or from another controller under last-write-wins. All other writes keep their original term,
+        including writes by a competing master-of-record.
         """
         record = self.record_of(domain)
         if record is None:
             return write.term
-        by_master = not write.unconfirmed and write.origin.controller == record.master_of_record
-        if not (by_master or write.beside_master):
+        is_by_master_of_record = (
+            not write.unconfirmed and write.origin.controller == record.master_of_record
+        )
+        if not (is_by_master_of_record or write.beside_master):
             return write.term
         since = tuple(record.since)
-        # The domain's own term must be compared, too: a write from before the transfer may have known a newer term of
-        # a domain above than the transfer did.
+        # Also compare the domain's own counter. A write from before the transfer may carry a newer ancestor term than
+        # the transfer record does.
         if write.term >= since and write.term[-1:] >= since[-1:]:
             return max(self.term_of(domain), write.term)
         return write.term
 
     def is_within(self, domain: str, ancestor: str) -> bool:
-        """Tells whether `domain` is `ancestor` or below it."""
+        """Returns whether `domain` is `ancestor` or one of its descendants."""
         if domain == ancestor:
             return True
         path = self.path_of(domain)
         return path is not None and ancestor in path
 
     def children_of(self, domain: str) -> Sequence[str]:
-        """Returns the ids of the domains directly below one, in order."""
+        """Returns the sorted IDs of the domain's direct children."""
         if not self._children:
-            for each in sorted(self.records):
-                self._children.setdefault(self.records[each].parent, []).append(each)
+            for child in sorted(self.records):
+                self._children.setdefault(self.records[child].parent, []).append(child)
         return self._children.get(domain, ())
 
     def subtree_of(self, domain: str) -> list[str]:
-        """Returns the domain and all domains below it, parents first."""
-        found = [domain]
-        for at in found:
-            found.extend(self.children_of(at))
-        return found
+        """Returns the domain and all its descendants, parents first."""
+        subtree = [domain]
+        for parent in subtree:
+            subtree.extend(self.children_of(parent))
+        return subtree
 
     def domain_served_by(self, controller: str) -> str | None:
-        """Returns the domain that a controller serves, or None if no record names the controller."""
+        """Returns the domain that a controller serves, or None if the controller is unknown."""
         if not self._served:
             records = [*self.records.values(), *self.retired.values()]
             self._served = {r.controller: r.domain for r in reversed(records)}
         return self._served.get(controller)
 
     def is_decided_by(self, controller: str, domain: str) -> bool:
-        """Tells whether a controller is master-of-record of a domain and is not handing it over."""
+        """Returns whether `controller` is the domain's master-of-record and no transfer is pending."""
         record = self.records.get(domain)
         return (
             record is not None
@@ -237,53 +261,62 @@ class AuthorityTable:
     def decide_write(
         self, controller: str, own_domain: str, domain: str, *, link_up: bool
     ) -> WriteDecision:
-        """Decides where a write of desired state is executed.
+        """Decides whether a desired-state write is executed locally or forwarded to the master-of-record.
 
-        Raises `AuthorityError` if the write can neither be executed here nor forwarded now, `OutOfReach` if it cannot
-        be forwarded and the domain is outside this controller's subtree, and `WrongState` during a planned transfer,
-        and in a retired domain.
+        Args:
+            controller: The ID of this controller.
+            own_domain: The domain that this controller serves.
+            domain: The domain being written to.
+            link_up: Whether the write can currently be forwarded to the master-of-record.
+
+        Raises:
+            AuthorityError: If the write can be neither executed locally nor forwarded.
+            DomainOutOfScope: If the write cannot be forwarded and `domain` is outside this controller's subtree.
+            WrongState: If the domain is retired or its authority is being transferred.
         """
         if domain in self.retired:
-            raise WrongState(f"domain {domain} is retired, and takes no writes", domain=domain)
+            raise WrongState(
+                f"domain {domain} is retired and no longer accepts writes", domain=domain
+            )
         record = self.records.get(domain)
         if record is None:
             raise AuthorityError(
-                f"no authority record for domain {domain} is known here; it arrives with the first sync from the "
-                "parent, or the domain does not exist",
+                f"no authority record for domain {domain}: either the domain does not exist, or this "
+                "controller has not synced with its parent yet",
                 domain=domain,
             )
-        master = record.master_of_record
-        if master == controller:
+        master_of_record = record.master_of_record
+        if master_of_record == controller:
             if record.next_master and record.next_master != controller:
                 raise WrongState(
-                    f"domain {domain} is being handed over to {record.next_master}; retry there",
+                    f"authority for domain {domain} is being transferred to {record.next_master}; "
+                    "retry on that controller",
                     domain=domain,
                     master_of_record=record.next_master,
                 )
-            return WriteDecision(Placement.LOCAL, master)
+            return WriteDecision(WriteRoute.LOCAL, master_of_record)
         if link_up:
-            return WriteDecision(Placement.FORWARD, master)
+            return WriteDecision(WriteRoute.FORWARD, master_of_record)
         if not self.is_within(domain, own_domain):
-            # The master would refuse this write over the link, too: a controller forwards writes only for its own
-            # subtree.
-            raise OutOfReach(
-                f"domain {domain} is not in the subtree of {own_domain}, for which alone {controller} takes writes; "
-                f"ask {master}, its master-of-record, directly",
+            # Forwarding would not help either: a controller may forward writes only for its own subtree.
+            raise DomainOutOfScope(
+                f"{controller} cannot write to domain {domain}, which is outside the subtree of "
+                f"{own_domain}; send the request to the master-of-record, {master_of_record}",
                 domain=domain,
-                master_of_record=master,
+                master_of_record=master_of_record,
             )
-        # The caller checks the autonomy flags against what the write changes.
+        # The caller checks that the autonomy flags permit the specific change.
         if own_domain in self.records:
-            return WriteDecision(Placement.LOCAL_UNCONFIRMED, master)
+            return WriteDecision(WriteRoute.LOCAL_UNCONFIRMED, master_of_record)
         raise AuthorityError(
-            f"{master} is master-of-record of domain {domain} and cannot be reached; {controller} has no autonomy "
-            "to write in its place",
+            f"cannot write to domain {domain}: its master-of-record {master_of_record} is unreachable, and "
+            f"{controller} is not permitted to write autonomously",
             domain=domain,
-            master_of_record=master,
+            master_of_record=master_of_record,
         )
 
 
-def next_record(
+def next_authority_record(
     current: authority_pb2.AuthorityRecord,
     to_controller: str,
     *,
@@ -292,23 +325,30 @@ def next_record(
     force: bool = False,
     is_released: bool = False,
 ) -> authority_pb2.AuthorityRecord:
-    """Returns the record that moves a domain to another master.
+    """Returns the authority record that starts, completes or cancels a transfer.
 
-    The current master must release the domain first, unless the transfer is forced. Until then, the record only begins
-    the transfer. A transfer to the current master cancels a pending transfer. Its unbroken tenure still begins
-    where it did, and its term ends nevertheless.
+    A transfer stays pending until it is forced or the master-of-record releases the domain. Transferring to the current
+    master-of-record cancels a pending transfer, which raises the term but leaves `since` unchanged.
+
+    Args:
+        current: The domain's active authority record.
+        to_controller: The new master-of-record.
+        reason: The operator's reason for the transfer.
+        parent_term: The parent domain's current term path.
+        force: Whether to complete the transfer without waiting for a release.
+        is_released: Whether the current master-of-record has released the domain.
     """
     record = authority_pb2.AuthorityRecord()
     record.CopyFrom(current)
     record.reason = reason
     record.forced = force
-    is_other = to_controller != current.master_of_record
-    if is_other and not (force or is_released):
+    changes_controller = to_controller != current.master_of_record
+    if changes_controller and not (force or is_released):
         record.next_master = to_controller
         return record
     record.next_master = ""
     record.term = current.term + 1
-    if is_other:
+    if changes_controller:
         record.master_of_record = to_controller
         record.since[:] = (*parent_term, record.term)
     return record

@@ -1,11 +1,10 @@
-"""Facts that limit the effect of events: stream revocations and decisions on held runs.
+"""Records that limit which events are valid: stream revocations, and operator decisions on unapplied runs.
 
-A controller above can revoke the streams of a controller below (`StreamSealed`), or decide on events that are held
-without effect. `federation.rules.acceptance` checks who may state such a fact.
+An upstream controller can revoke a downstream controller's streams (`StreamSealed`), and can accept or discard events
+that are stored but unapplied. `federation.rules.acceptance` checks who may write these records.
 
-These facts apply to events whenever they arrive, also before the fact. If a replay applies events before it finds the
-fact that invalidates them, the state must be rebuilt. The next replay preloads these facts, so that the result
-does not depend on the order of arrival.
+The records apply retroactively. If a replay applies events and later finds a record that invalidates them, the state
+must be rebuilt. The next replay preloads the records, so that the result does not depend on arrival order.
 """
 
 from __future__ import annotations
@@ -17,37 +16,37 @@ from typing import Any, NamedTuple
 
 from federation.events.aspects import DECLARED
 from federation.events.identifiers import Aspect, Lane, Origin, StreamId
-from federation.rules.keys import ends_of
+from federation.rules.keys import index_stream_ends
 from federation.rules.truncation import Truncation
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2
 
-#: Reasons why a stream continues no further.
+#: Reasons why a stream accepts no more events.
 STREAM_SEALED = "STREAM_SEALED"
 CHAIN_CONTRADICTED = "CHAIN_CONTRADICTED"
 
-#: Facts that limit the effect of other events. Each applies to all events, also to those that arrived before it.
-BOUNDING_FACTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
+#: Aspects whose records can invalidate other events, including events that arrived earlier.
+INVALIDATING_ASPECTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
 
-#: A revocation ends a whole block of this many incarnations, and the controller continues with the next block. So it
-#: also covers incarnations that the controller has started after a restore and that its parent has not seen.
+#: A revocation covers a whole block of incarnations, and the controller continues in the next block. This also revokes
+#: incarnations that the controller started after a restore and that its parent has not seen.
 INCARNATIONS_PER_BLOCK = 1_000
 
-#: Tells whether the first domain equals the second one or is below it.
+#: Returns whether the first domain is the second domain or one of its descendants.
 IsWithin = Callable[[str, str], bool]
 
 
-class Limit(NamedTuple):
-    """Up to which event a stream counts."""
+class StreamLimit(NamedTuple):
+    """The last valid event of a stream."""
 
     last: int
-    #: Chain hash after that event; empty if none is given.
+    #: Chain hash after that event, or empty if unspecified.
     chain_hash: bytes
     reason: str = STREAM_SEALED
 
 
-class Decision(NamedTuple):
-    """A decision on the events `first` to `last` of a stream. It applies only if the chain hash matches."""
+class RangeDecision(NamedTuple):
+    """A decision to accept or discard the events `first` to `last`. It applies only if the chain hash matches."""
 
     first: int
     last: int
@@ -55,7 +54,7 @@ class Decision(NamedTuple):
     discards: bool
 
 
-class _Sealed(NamedTuple):
+class _Revocation(NamedTuple):
     domain: str
     incarnation: int
     positions: dict[StreamId, facts_pb2.StreamEnd]
@@ -63,20 +62,20 @@ class _Sealed(NamedTuple):
 
 @dataclass(slots=True)
 class KnownInvalidations:
-    """Invalidating facts that are known before a replay reaches their events, as serialised bodies by aspect."""
+    """The records (serialized, by aspect), contradicted streams and truncations that invalidate events in a log."""
 
     facts: dict[str, set[bytes]] = field(default_factory=dict)
-    #: Streams whose version here differs from the one of the controller above.
+    #: Streams whose local version differs from the version that the upstream controller's revocation specifies.
     contradicted: set[StreamId] = field(default_factory=set)
-    #: Truncated streams of this log, which continue with other events than it first held.
+    #: Truncations made by fork repair, after which a stream continues with different events.
     truncations: set[Truncation] = field(default_factory=set)
 
     def add(self, aspect: Aspect, body: bytes) -> None:
-        """Adds a fact."""
+        """Adds the serialized body of an invalidating record."""
         self.facts.setdefault(aspect, set()).add(body)
 
     def covers(self, other: KnownInvalidations) -> bool:
-        """Tells whether this includes everything in `other`."""
+        """Returns whether these invalidations are a superset of `other`."""
         return (
             other.contradicted <= self.contradicted
             and other.truncations <= self.truncations
@@ -86,34 +85,36 @@ class KnownInvalidations:
         )
 
     def bodies(self, aspect: Aspect) -> Iterator[Any]:
-        """Returns the facts of an aspect, in an order that is the same everywhere."""
+        """Yields the parsed records of one aspect, in a deterministic order."""
         for body in sorted(self.facts.get(aspect, ())):
             yield aspect.message.FromString(body)
 
 
-class Bounds:
+class StreamRestrictions:
     """The stream revocations and decisions that a replay applies."""
 
     def __init__(self) -> None:
-        self._sealed: dict[str, list[_Sealed]] = {}
-        self._decisions: dict[StreamId, list[Decision]] = {}
+        self._sealed: dict[str, list[_Revocation]] = {}
+        self._decisions: dict[StreamId, list[RangeDecision]] = {}
         self._contradicted: set[StreamId] = set()
 
-    def seal(self, fact: facts_pb2.StreamSealed) -> None:
-        """Adds a revocation: up to where the streams of a controller count."""
-        entry = _Sealed(fact.domain, fact.incarnation, ends_of(fact.controller, fact.streams))
-        sealed = self._sealed.setdefault(fact.controller, [])
-        if entry not in sealed:
-            sealed.append(entry)
+    def seal(self, record: facts_pb2.StreamSealed) -> None:
+        """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
+        entry = _Revocation(
+            record.domain, record.incarnation, index_stream_ends(record.controller, record.streams)
+        )
+        revocations = self._sealed.setdefault(record.controller, [])
+        if entry not in revocations:
+            revocations.append(entry)
 
-    def decide(self, fact: facts_pb2.UnappliedBatchDecision) -> StreamId:
-        """Adds a decision on events and returns their stream."""
-        stream = decided_stream(fact)
-        entry = Decision(
-            fact.first_sequence,
-            fact.last_sequence,
-            fact.chain_hash,
-            fact.decision == controller_pb2.BATCH_DECISION_DISCARD,
+    def decide(self, record: facts_pb2.UnappliedBatchDecision) -> StreamId:
+        """Adds an accept or discard decision, and returns the stream that it applies to."""
+        stream = decision_stream(record)
+        entry = RangeDecision(
+            record.first_sequence,
+            record.last_sequence,
+            record.chain_hash,
+            record.decision == controller_pb2.BATCH_DECISION_DISCARD,
         )
         decisions = self._decisions.setdefault(stream, [])
         if entry not in decisions:
@@ -121,54 +122,67 @@ class Bounds:
         return stream
 
     def contradict(self, stream: StreamId) -> None:
-        """Marks a stream whose version here differs from the one above. None of its events count here."""
+        """Invalidates all local events of a stream, because they differ from the version in its revocation."""
         self._contradicted.add(stream)
 
     def concern(self, stream: StreamId) -> bool:
-        """Tells whether a revocation, decision or contradiction affects this stream."""
+        """Returns whether any revocation, decision or contradiction may affect the stream."""
         return (
             stream.origin.controller in self._sealed
             or stream in self._decisions
             or stream in self._contradicted
         )
 
-    def limit(self, stream: StreamId, is_within: IsWithin) -> Limit | None:
-        """Returns up to which event a stream counts, or None if it has no limit."""
+    def limit(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
+        """Returns the stream's last valid event, or None if the stream is unrestricted."""
         if stream in self._contradicted:
-            return Limit(0, b"", CHAIN_CONTRADICTED)
+            return StreamLimit(0, b"", CHAIN_CONTRADICTED)
         return self.revoked_end(stream, is_within)
 
-    def revoked_end(self, stream: StreamId, is_within: IsWithin) -> Limit | None:
-        """Returns where revocations end a stream, whichever version is held here, or None if it is not revoked."""
-        sealed = self._sealed.get(stream.origin.controller)
-        if sealed is None:
+    def revoked_end(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
+        """Returns the earliest end that a revocation sets for the stream, or None if the stream is not revoked.
+
+        Unlike `limit`, this ignores whether the local version of the stream matches the revocation.
+        """
+        revocations = self._sealed.get(stream.origin.controller)
+        if revocations is None:
             return None
-        lowest: Limit | None = None
-        for fact in sealed:
-            if stream.origin.incarnation > fact.incarnation or not is_within(
-                stream.domain, fact.domain
+        lowest_limit: StreamLimit | None = None
+        for revocation in revocations:
+            if stream.origin.incarnation > revocation.incarnation or not is_within(
+                stream.domain, revocation.domain
             ):
                 continue
-            end = fact.positions.get(stream)
-            found = Limit(end.last_sequence, end.chain_hash) if end is not None else Limit(0, b"")
-            lowest = found if lowest is None else min(lowest, found)
-        return lowest
+            end = revocation.positions.get(stream)
+            limit = (
+                StreamLimit(end.last_sequence, end.chain_hash)
+                if end is not None
+                else StreamLimit(0, b"")
+            )
+            lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
+        return lowest_limit
 
     def sealed_incarnation(self, controller: str) -> int:
         """Returns the highest revoked incarnation of a controller, or 0."""
-        return max((fact.incarnation for fact in self._sealed.get(controller, ())), default=0)
+        return max(
+            (revocation.incarnation for revocation in self._sealed.get(controller, ())), default=0
+        )
 
-    def decisions(self, stream: StreamId) -> list[Decision]:
-        """Returns the decisions on events of a stream. Discards come first, because they take precedence."""
-        found = self._decisions.get(stream)
-        return sorted(found, key=lambda d: (not d.discards, d)) if found else []
+    def decisions(self, stream: StreamId) -> list[RangeDecision]:
+        """Returns the decisions for a stream. Discards are listed first because they take precedence."""
+        stream_decisions = self._decisions.get(stream)
+        return (
+            sorted(stream_decisions, key=lambda d: (not d.discards, d)) if stream_decisions else []
+        )
 
 
-def block_of(incarnation: int) -> int:
+def incarnation_block(incarnation: int) -> int:
     """Returns the number of the block that contains an incarnation, starting at 1. Returns 0 for incarnation 0."""
     return math.ceil(incarnation / INCARNATIONS_PER_BLOCK)
 
 
-def decided_stream(fact: facts_pb2.UnappliedBatchDecision) -> StreamId:
+def decision_stream(decision: facts_pb2.UnappliedBatchDecision) -> StreamId:
     """Returns the stream to which a decision applies. Raises `ValueError` for an unknown lane."""
-    return StreamId(fact.domain, Origin(fact.controller, fact.incarnation), Lane(fact.lane))
+    return StreamId(
+        decision.domain, Origin(decision.controller, decision.incarnation), Lane(decision.lane)
+    )

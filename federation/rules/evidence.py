@@ -1,4 +1,4 @@
-"""Runs that were refused at receipt and are kept in the log as evidence, within limits."""
+"""Tracks the rejected runs that are kept in the log as evidence, and limits their number."""
 
 from __future__ import annotations
 
@@ -6,45 +6,45 @@ from collections.abc import Iterable
 
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import Decision
+from federation.rules.bounds import RangeDecision
 from souverix.internal.v1 import event_pb2, snapshot_pb2
 
-#: Refused runs kept per stream. This is enough to see what went wrong. A peer that repeats bad runs at each contact
-#: cannot fill the log.
+#: Maximum number of rejected runs kept per stream. This is enough for diagnosis, and prevents a peer from filling the
+#: log by sending bad runs on every connection.
 MAX_EVIDENCE_PER_STREAM = 16
 
-#: Number of streams with refused runs, because a peer can invent any number of names.
+#: Maximum number of streams with rejected runs. Without it, a peer could invent any number of stream IDs.
 MAX_EVIDENCE_STREAMS = 1_024
 
 
-class Evidence(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
-    """The refused runs in the log, by stream and chain hash."""
+class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
+    """The rejected runs in the log, by stream and chain hash."""
 
-    def wants(self, refused: event_pb2.Run) -> bool:
-        """Tells whether to keep a refused run. False if it is held already or a limit is reached."""
-        runs = self.get(stream_from_message(refused.stream))
+    def wants(self, run: event_pb2.Run) -> bool:
+        """Returns whether a rejected run should be stored: it is not a duplicate, and no limit has been reached."""
+        runs = self.get(stream_from_message(run.stream))
         if runs is None:
             return len(self) < MAX_EVIDENCE_STREAMS
-        return len(runs) < MAX_EVIDENCE_PER_STREAM and refused.seal.chain_hash not in runs
+        return len(runs) < MAX_EVIDENCE_PER_STREAM and run.seal.chain_hash not in runs
 
     def undecided(self, stream: StreamId) -> int:
-        """Returns how many refused runs of a stream have not been discarded by a decision."""
+        """Returns the number of the stream's rejected runs that an operator has not discarded yet."""
         return sum(not run.discarded for run in self.get(stream, {}).values())
 
     def keep(
         self,
         stream: StreamId,
-        refused: event_pb2.QuarantinedRun,
+        quarantined: event_pb2.QuarantinedRun,
         offset: int,
         time_ms: int,
-        decisions: Iterable[Decision],
+        decisions: Iterable[RangeDecision],
     ) -> None:
-        """Adds a refused run from the commit at `offset`. `decisions` are the decisions on its stream."""
-        run, chain_hash = refused.run, refused.run.seal.chain_hash
+        """Adds a rejected run from the commit at `offset`. `decisions` are the existing decisions for its stream."""
+        run, chain_hash = quarantined.run, quarantined.run.seal.chain_hash
         self.setdefault(stream, {})[chain_hash] = snapshot_pb2.RefusedRun(
             chain_hash=chain_hash,
-            reason=refused.reason,
-            peer=refused.peer,
+            reason=quarantined.reason,
+            peer=quarantined.peer,
             offset=offset,
             time_ms=time_ms,
             first_sequence=run.first_sequence,
@@ -54,7 +54,7 @@ class Evidence(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
         )
 
     def discard(self, stream: StreamId, chain_hash: bytes) -> None:
-        """Marks a run as discarded, if it is held: nothing more will be done about it."""
+        """Marks a rejected run as discarded, so that it needs no further action. Ignores unknown runs."""
         run = self.get(stream, {}).get(chain_hash)
         if run is not None:
             run.discarded = True

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from federation.events.chain import Signer, Verifier, key_id_of
+from federation.events.chain import Signer, Verifier, compute_key_id
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from souverix.internal.v1.facts_pb2 import KeyEndorsement
@@ -33,7 +33,7 @@ MAX_ENDORSEMENTS = 1024
 
 
 class KeyName(NamedTuple):
-    """A key of the controller that serves a domain."""
+    """Identifies a signing key by controller, domain and key ID."""
 
     controller: str
     domain: str
@@ -47,7 +47,7 @@ class KeyProof(NamedTuple):
     endorsements: Sequence[KeyEndorsement]
 
     def is_authorized(self, table: AuthorityTable) -> bool:
-        """Tells whether every key was endorsed by its own controller, or by the controller of an ancestor domain."""
+        """Returns whether every key was endorsed by its own controller or by an upstream controller."""
         return all(
             link.signer == link.controller
             if link.signer_domain == link.domain
@@ -59,7 +59,7 @@ class KeyProof(NamedTuple):
         """Returns the proven public key, given the anchor's public key. Returns None if a signature is invalid."""
         key = anchor_key
         for link in self.endorsements:
-            if not verifier.verify(key, _signed_form(link), link.signature):
+            if not verifier.verify(key, _signed_bytes(link), link.signature):
                 return None
             key = link.public_key
         return key
@@ -68,15 +68,15 @@ class KeyProof(NamedTuple):
 def sign_endorsement(endorsement: KeyEndorsement, signer: Signer) -> None:
     """Sets the `signer_key_id` and `signature` of an otherwise complete endorsement."""
     endorsement.signer_key_id = signer.key_id
-    endorsement.signature = signer.sign(_signed_form(endorsement))
+    endorsement.signature = signer.sign(_signed_bytes(endorsement))
 
 
-def endorsements_of(ring: KeyRing, key: KeyName) -> list[KeyEndorsement]:
+def collect_endorsements(ring: KeyRing, key: KeyName) -> list[KeyEndorsement]:
     """Returns the endorsements that lead to a key, newest first, up to `MAX_ENDORSEMENTS`."""
     links: dict[KeyName, KeyEndorsement] = {}
     while len(links) < MAX_ENDORSEMENTS and key not in links and (link := ring.endorsement(*key)):
         links[key] = link
-        key = _signer_of(link)
+        key = _signer_key_name(link)
     return list(links.values())
 
 
@@ -87,21 +87,21 @@ def find_proof(
 
     Returns None if the first `MAX_ENDORSEMENTS` do not lead to a known key. Does not verify signatures.
     """
-    remaining, followed = iter(endorsements[:MAX_ENDORSEMENTS]), list[KeyEndorsement]()
+    remaining, chain = iter(endorsements[:MAX_ENDORSEMENTS]), list[KeyEndorsement]()
     while not is_known(key):
         link = next(remaining, None)
-        if link is None or key != (link.controller, link.domain, key_id_of(link.public_key)):
+        if link is None or key != (link.controller, link.domain, compute_key_id(link.public_key)):
             return None
-        followed.append(link)
-        key = _signer_of(link)
-    return KeyProof(key, followed[::-1])
+        chain.append(link)
+        key = _signer_key_name(link)
+    return KeyProof(key, chain[::-1])
 
 
-def _signer_of(link: KeyEndorsement) -> KeyName:
+def _signer_key_name(link: KeyEndorsement) -> KeyName:
     return KeyName(link.signer, link.signer_domain, link.signer_key_id)
 
 
-def _signed_form(link: KeyEndorsement) -> bytes:
-    names = (*_signer_of(link), link.controller, link.domain)
+def _signed_bytes(link: KeyEndorsement) -> bytes:
+    names = (*_signer_key_name(link), link.controller, link.domain)
     fields = (*(name.encode() for name in names), link.public_key)
     return ENDORSEMENT_TAG + b"".join(len(field).to_bytes(4, "big") + field for field in fields)

@@ -1,9 +1,10 @@
-"""Decides which key may sign which part of which stream.
+"""Determines which signing key is valid for each part of an event stream.
 
-A key is valid through a grant or a succession. A controller above writes a grant; it applies to one domain and all
-domains below it. With a succession, a controller names its own next key, and the old key ends. After a revocation, a
-key cannot sign later incarnations unless it was granted for them. All this depends on positions in streams, never on
-time, and not on the order in which the facts arrive.
+A key becomes valid through a grant or a succession. A *grant* is written by an upstream controller, and covers one
+domain and its descendants. A *succession* is a key rotation: a controller appoints its own next key and retires the old
+key. After a revocation, later incarnations need a newly granted key.
+
+Validity depends only on stream positions, never on time or on the order in which records arrive.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from federation.events.chain import Verifier, key_id_of, seal_message
+from federation.events.chain import Verifier, compute_key_id, seal_message
 from federation.events.identifiers import LANES, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.root_succession import RootChain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import signing_key_pb2
 
-#: Reasons why a seal does not count.
+#: Reasons for rejecting a seal.
 OUT_OF_SCOPE = "OUT_OF_SCOPE"
 KEY_UNKNOWN = "KEY_UNKNOWN"
 KEY_NOT_VALID = "KEY_NOT_VALID"
@@ -28,12 +29,12 @@ _Key = tuple[str, str]
 
 
 class Entitlement(NamedTuple):
-    """One entitlement of a key: it may sign streams of this domain and below it."""
+    """A key's permission to sign streams in one domain and its descendants."""
 
     domain: str
-    #: First incarnation of the controller for which it is valid.
+    #: The first controller incarnation for which the key is valid.
     first_incarnation: int
-    #: Last event signed with the previous key, by stream of that first incarnation; None if there was no previous key.
+    #: The last event signed with the previous key in each stream of that incarnation, or None for a granted key.
     ends: Mapping[StreamId, int] | None = None
 
 
@@ -45,10 +46,10 @@ class _Succession(NamedTuple):
 
 
 class KeyRing:
-    """The public keys of controllers and their entitlements, according to control facts.
+    """The controllers' public keys and entitlements, derived from control records.
 
-    Grants only add rights. A domain may also grant a key that belongs to a controller of another domain. The key then
-    gains rights in the granting domain's subtree and loses none elsewhere. The order of the grants does not matter.
+    Grants only add permissions, so their order does not matter. A domain may also grant a key that belongs to another
+    domain's controller. That key then gains permissions in the granting domain's subtree and loses none elsewhere.
     """
 
     def __init__(
@@ -70,32 +71,30 @@ class KeyRing:
         self._ended: dict[_Key, list[_Succession]] = {}
         #: controller -> (domain, highest revoked incarnation).
         self._sealed: dict[str, set[tuple[str, int]]] = {}
-        #: Controllers with limits on their keys: successions, revocations, or grants from a certain incarnation on.
+        #: Controllers whose keys are restricted by a succession, a revocation or a minimum incarnation.
         self._bounded: set[str] = set()
         self._entitlements: dict[_Key, tuple[Entitlement, ...]] = {}
 
-    # Adding facts.
+    # Updates.
 
     def put(self, grant: facts_pb2.KeyGrant) -> None:
         """Adds a granted key. Ignores the grant if its key_id does not match the key."""
-        if grant.key_id != key_id_of(grant.public_key):
+        if grant.key_id != compute_key_id(grant.public_key):
             return
         controller = grant.controller
         key = (controller, grant.key_id)
         self._keys[key] = grant.public_key
-        granted, scope = self._granted.setdefault(key, {}), (grant.domain, grant.first_incarnation)
-        # Repeated grants differ only in their endorsements. Keep the same one, whichever arrives first.
-        granted[scope] = max(
-            grant, granted.get(scope, grant), key=lambda g: g.endorsement.signature
-        )
+        grants, scope = self._granted.setdefault(key, {}), (grant.domain, grant.first_incarnation)
+        # Duplicate grants differ only in their endorsements. Pick one regardless of arrival order.
+        grants[scope] = max(grant, grants.get(scope, grant), key=lambda g: g.endorsement.signature)
         self._domains[controller] = self.domains_of(controller) | {grant.domain}
         if grant.first_incarnation:
             self._bounded.add(controller)
         self._entitlements.clear()
 
     def succeed(self, succession: facts_pb2.KeySuccession) -> None:
-        """Adds a controller's next key. `end` ends the old one."""
-        if succession.key_id != key_id_of(succession.public_key):
+        """Adds the new key of a succession. Call `retire_old_key` to retire the key that it replaces."""
+        if succession.key_id != compute_key_id(succession.public_key):
             return
         key = (succession.controller, succession.key_id)
         self._keys[key] = succession.public_key
@@ -105,28 +104,28 @@ class KeyRing:
         self._entitlements.clear()
 
     def end(self, succession: facts_pb2.KeySuccession) -> None:
-        """Ends the old key of a succession."""
+        """Retires the key that a succession replaces."""
         key = (succession.controller, succession.old_key_id)
-        entry = _succession(succession)
-        ended = self._ended.setdefault(key, [])
-        if entry not in ended:
-            ended.append(entry)
+        entry = _parse_succession(succession)
+        successions = self._ended.setdefault(key, [])
+        if entry not in successions:
+            successions.append(entry)
         self._bounded.add(succession.controller)
 
     def seal(self, controller: str, domain: str, incarnation: int) -> None:
-        """Adds a revocation of a controller's streams, in a domain and below it, up to an incarnation."""
+        """Records that a controller's streams in a subtree are revoked, up to and including `incarnation`."""
         self._sealed.setdefault(controller, set()).add((domain, incarnation))
         self._bounded.add(controller)
 
-    # Reading.
+    # Queries.
 
     def grants(self) -> Iterator[facts_pb2.KeyGrant]:
-        """Returns all granted keys, once per domain and incarnation for which they were granted."""
-        for granted in self._granted.values():
-            yield from (granted[scope] for scope in sorted(granted))
+        """Yields one grant for each combination of key, domain and first incarnation."""
+        for grants_by_scope in self._granted.values():
+            yield from (grants_by_scope[scope] for scope in sorted(grants_by_scope))
 
     def successions(self) -> Iterator[facts_pb2.KeySuccession]:
-        """Returns all successions in effect."""
+        """Yields all applied key successions."""
         for by_digest in self._successions.values():
             yield from by_digest.values()
 
@@ -139,43 +138,45 @@ class KeyRing:
         return self._domains.get(controller, frozenset())
 
     def domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
-        """Returns the domains in which one key of a controller is valid."""
+        """Returns the domains for which a controller's key has an entitlement."""
         return frozenset(
             entitlement.domain for entitlement in self.entitlements(controller, key_id)
         )
 
     def knows(self, controller: str, key_id: str) -> bool:
-        """Tells whether a key of a controller is known."""
+        """Returns whether the key ring contains the controller's key."""
         return (controller, key_id) in self._keys
 
     def key_count(self, controller: str) -> int:
-        """Returns how many keys of a controller are known."""
+        """Returns the number of known keys for a controller."""
         return sum(owner == controller for owner, _ in self._keys)
 
     def is_bounded(self, controller: str) -> bool:
-        """Tells whether a controller's keys have limits, such as a succession or a revocation."""
+        """Returns whether a controller's keys are restricted, for example by a succession or a revocation."""
         return controller in self._bounded
 
     def has_ended(self, controller: str, key_id: str) -> bool:
-        """Tells whether a controller changed from this key to another one."""
+        """Returns whether the controller has rotated away from this key."""
         return (controller, key_id) in self._ended
 
     def is_replaced(self, stream: StreamId, key_id: str, table: AuthorityTable) -> bool:
-        """Tells whether the writer of a stream has replaced this key in the stream's domain."""
+        """Returns whether the stream's writer has rotated away from this key in the stream's domain."""
         successions = self._ended.get((stream.origin.controller, key_id), ())
-        return any(table.is_within(stream.domain, each.domain) for each in successions)
+        return any(table.is_within(stream.domain, succession.domain) for succession in successions)
 
     def is_revoked(self, controller: str, domain: str, key_id: str, table: AuthorityTable) -> bool:
-        """Tells whether the controller of `domain` was revoked, and this key was not introduced after that."""
+        """Returns whether the controller of `domain` was revoked after this key was introduced."""
         entitlements = self.entitlements(controller, key_id)
-        since = max((e.first_incarnation for e in entitlements if e.domain == domain), default=0)
+        first_incarnation = max(
+            (e.first_incarnation for e in entitlements if e.domain == domain), default=0
+        )
         return any(
-            since <= incarnation and table.is_within(domain, within)
-            for within, incarnation in self._sealed.get(controller, ())
+            first_incarnation <= incarnation and table.is_within(domain, revoked_domain)
+            for revoked_domain, incarnation in self._sealed.get(controller, ())
         )
 
     def unrevoked_keys(self, domain: str, table: AuthorityTable) -> Iterator[tuple[str, bytes]]:
-        """Yields controller id and public key for each current or replaced key of `domain` that is not revoked."""
+        """Yields (controller ID, public key) for every current or former key of `domain` that is not revoked."""
         for (controller, key_id), public_key in self._keys.items():
             is_entitled = domain in self.domains_of_key(controller, key_id)
             if is_entitled and not self.is_revoked(controller, domain, key_id, table):
@@ -184,13 +185,13 @@ class KeyRing:
     def endorsement(
         self, controller: str, domain: str, key_id: str
     ) -> facts_pb2.KeyEndorsement | None:
-        """Returns the endorsement of a key of the controller of `domain`. A controller's first key has none."""
+        """Returns the key's endorsement for `domain`, or None if it has none, as with a controller's first key."""
         key = (controller, key_id)
-        facts: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
-        facts = [*self._granted.get(key, {}).values(), *self._successions.get(key, {}).values()]
-        for fact in facts:
-            if fact.domain == domain and fact.HasField("endorsement"):
-                return fact.endorsement
+        records: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
+        records = [*self._granted.get(key, {}).values(), *self._successions.get(key, {}).values()]
+        for record in records:
+            if record.domain == domain and record.HasField("endorsement"):
+                return record.endorsement
         return None
 
     def public_key(self, controller: str, key_id: str) -> bytes | None:
@@ -200,10 +201,10 @@ class KeyRing:
     def entitlements(self, controller: str, key_id: str) -> tuple[Entitlement, ...]:
         """Returns all entitlements of a key."""
         key = (controller, key_id)
-        found = self._entitlements.get(key)
-        if found is None:
-            found = self._entitlements[key] = tuple(self._find_entitlements(key))
-        return found
+        cached = self._entitlements.get(key)
+        if cached is None:
+            cached = self._entitlements[key] = tuple(self._find_entitlements(key))
+        return cached
 
     def check_entitlement(
         self,
@@ -214,30 +215,36 @@ class KeyRing:
         key_id: str,
         table: AuthorityTable,
     ) -> str:
-        """Returns why a known key may not sign the events `first` to `last` of a stream, or an empty string if it may.
+        """Checks that a known key may sign the events `first` to `last` of a stream.
 
-        `domain` is the stream's domain, or the nearest domain above it that has a place in the tree.
+        `domain` is the stream's domain, or its nearest ancestor if the domain is not in the tree yet. Returns a
+        rejection reason, or an empty string if the key is valid for those events.
         """
         controller, incarnation = stream.origin
         entitlements = self.entitlements(controller, key_id)
-        reaching = [t for t in entitlements if table.is_within(domain, t.domain)]
-        if not reaching:
+        in_scope = [
+            candidate for candidate in entitlements if table.is_within(domain, candidate.domain)
+        ]
+        if not in_scope:
             return OUT_OF_SCOPE
         if controller not in self._bounded:
             return ""
         if self._is_ended(stream, domain, last, key_id, table):
             return KEY_SUPERSEDED
-        sealed = self._sealed.get(controller, ())
-        for entitlement in reaching:
-            begins = entitlement.first_incarnation
-            if begins > incarnation:
+        revocations = self._sealed.get(controller, ())
+        for entitlement in in_scope:
+            first_incarnation = entitlement.first_incarnation
+            if first_incarnation > incarnation:
                 continue
-            before = entitlement.ends.get(stream, 0) if entitlement.ends is not None else 0
-            if begins == incarnation and first <= before:
+            previous_key_end = (
+                entitlement.ends.get(stream, 0) if entitlement.ends is not None else 0
+            )
+            if first_incarnation == incarnation and first <= previous_key_end:
                 continue
             if not any(
-                begins <= at < incarnation and table.is_within(entitlement.domain, within)
-                for within, at in sealed
+                first_incarnation <= revoked_incarnation < incarnation
+                and table.is_within(entitlement.domain, revoked_domain)
+                for revoked_domain, revoked_incarnation in revocations
             ):
                 return ""
         return KEY_NOT_VALID
@@ -245,18 +252,20 @@ class KeyRing:
     def _is_ended(
         self, stream: StreamId, domain: str, last: int, key_id: str, table: AuthorityTable
     ) -> bool:
-        """Tells whether a key ended before event `last` of a stream."""
+        """Returns whether the key was retired before event `last` of the stream."""
         controller, incarnation = stream.origin
-        for ended in self._ended.get((controller, key_id), ()):
-            if not table.is_within(domain, ended.domain):
+        for succession in self._ended.get((controller, key_id), ()):
+            if not table.is_within(domain, succession.domain):
                 continue
-            at = ended.incarnation
-            if incarnation > at or (incarnation == at and last > ended.ends.get(stream, 0)):
+            rotation_incarnation = succession.incarnation
+            if incarnation > rotation_incarnation or (
+                incarnation == rotation_incarnation and last > succession.ends.get(stream, 0)
+            ):
                 return True
         return False
 
     def is_seal_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
-        """Tells whether a seal was signed with a known key."""
+        """Returns whether the seal has a valid signature from a known key of the stream's writer."""
         key = self._keys.get((stream.origin.controller, seal.key_id))
         if key is None:
             return False
@@ -266,63 +275,69 @@ class KeyRing:
     def _find_entitlements(self, key: _Key) -> Iterator[Entitlement]:
         """Yields a key's own entitlements, and those that it inherits through restated successions."""
         yield from self._own_entitlements(key)
-        waiting = list(self._successions.get(key, {}).values())
+        pending = list(self._successions.get(key, {}).values())
         seen = set()
-        while waiting:
-            fact = waiting.pop()
-            old, domain = (fact.controller, fact.old_key_id), fact.domain
-            if fact.restated and (old, domain) not in seen:
-                seen.add((old, domain))
-                yield from (e for e in self._own_entitlements(old) if e.domain == domain)
-                waiting += (
-                    f for f in self._successions.get(old, {}).values() if f.domain == domain
+        while pending:
+            succession = pending.pop()
+            old_key, domain = (succession.controller, succession.old_key_id), succession.domain
+            if succession.restated and (old_key, domain) not in seen:
+                seen.add((old_key, domain))
+                yield from (e for e in self._own_entitlements(old_key) if e.domain == domain)
+                pending += (
+                    predecessor
+                    for predecessor in self._successions.get(old_key, {}).values()
+                    if predecessor.domain == domain
                 )
 
     def _own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
         controller, _ = key
         for domain, incarnation in sorted(self._granted.get(key, ())):
             yield Entitlement(domain, incarnation)
-        for fact in self._successions.get(key, {}).values():
-            if not fact.restated and self._derives_from_grant(controller, fact):
-                yield Entitlement(fact.domain, fact.incarnation, _succession(fact).ends)
+        for succession in self._successions.get(key, {}).values():
+            if not succession.restated and self._derives_from_grant(controller, succession):
+                yield Entitlement(
+                    succession.domain, succession.incarnation, _parse_succession(succession).ends
+                )
 
-    def _derives_from_grant(self, controller: str, fact: facts_pb2.KeySuccession) -> bool:
-        """Follows successions back and tells whether they begin with a key that was granted in their domain."""
-        seen = {fact.old_key_id}
-        waiting = [(fact.old_key_id, fact.incarnation)]
-        while waiting:
-            key_id, incarnation = waiting.pop()
-            granted = self._granted.get((controller, key_id), ())
-            if any(domain == fact.domain and first <= incarnation for domain, first in granted):
+    def _derives_from_grant(self, controller: str, succession: facts_pb2.KeySuccession) -> bool:
+        """Returns whether the chain of successions leads back to a key that was granted in the same domain."""
+        seen = {succession.old_key_id}
+        pending = [(succession.old_key_id, succession.incarnation)]
+        while pending:
+            key_id, incarnation = pending.pop()
+            grants = self._granted.get((controller, key_id), ())
+            if any(
+                domain == succession.domain and first <= incarnation for domain, first in grants
+            ):
                 return True
-            for before in self._successions.get((controller, key_id), {}).values():
+            for predecessor in self._successions.get((controller, key_id), {}).values():
                 if (
-                    before.domain == fact.domain
-                    and before.incarnation <= incarnation
-                    and before.old_key_id not in seen
+                    predecessor.domain == succession.domain
+                    and predecessor.incarnation <= incarnation
+                    and predecessor.old_key_id not in seen
                 ):
-                    seen.add(before.old_key_id)
-                    waiting.append((before.old_key_id, before.incarnation))
+                    seen.add(predecessor.old_key_id)
+                    pending.append((predecessor.old_key_id, predecessor.incarnation))
         return False
 
 
-def ends_of(
+def index_stream_ends(
     controller: str, ends: Iterable[facts_pb2.StreamEnd]
 ) -> dict[StreamId, facts_pb2.StreamEnd]:
-    """Returns stream ends by stream. Of two for one stream, the lower counts. Unknown lanes are ignored."""
-    found: dict[StreamId, facts_pb2.StreamEnd] = {}
+    """Indexes stream ends by stream ID, keeping the lowest of any duplicates and skipping unknown lanes."""
+    ends_by_stream: dict[StreamId, facts_pb2.StreamEnd] = {}
     for end in ends:
         lane = LANES.get(end.lane)
         if lane is not None:
             stream = StreamId(end.domain, Origin(controller, end.incarnation), lane)
-            known = found.get(stream)
-            if known is None or end.last_sequence < known.last_sequence:
-                found[stream] = end
-    return found
+            existing = ends_by_stream.get(stream)
+            if existing is None or end.last_sequence < existing.last_sequence:
+                ends_by_stream[stream] = end
+    return ends_by_stream
 
 
-def _succession(succession: facts_pb2.KeySuccession) -> _Succession:
-    ends = ends_of(succession.controller, succession.ends)
+def _parse_succession(succession: facts_pb2.KeySuccession) -> _Succession:
+    ends = index_stream_ends(succession.controller, succession.ends)
     return _Succession(
         succession.domain,
         succession.incarnation,

@@ -1,9 +1,10 @@
-"""The chain of root keys: which root key follows which, and whether a genesis is trusted by the configured root key.
+"""Tracks root key rotations, and decides whether the configured root key trusts a genesis.
 
-Both roots sign a succession. The old root endorses the new one. The new root accepts, and so vouches for the genesis
-that the first root of the chain signed. So a controller that is configured with any root of a chain trusts the same
-genesis. A succession proves itself, wherever it comes from. Invariant: a chain only grows, and a root never gets a
-second successor.
+Each rotation is a *succession* signed by both keys. The old root endorses the new root, and the new root certifies the
+genesis that the first root signed. A controller that is configured with any root key in the chain therefore trusts the
+same genesis. Successions are self-authenticating, so they can come from any source.
+
+Invariant: the chain only grows, and a root key never has more than one successor.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from souverix.v1 import signing_key_pb2
 ENDORSEMENT_TAG = b"souverix.root.endorsement.v1\0"
 ACCEPTANCE_TAG = b"souverix.root.acceptance.v1\0"
 
-#: Longest chain: enough for a new root every year for as long as a system is likely to run. It takes 16 KiB in each
+#: Maximum chain length, enough for yearly rotation over a system's lifetime. A full chain adds 16 KiB to every bundle
 #: manifest.
 MAX_SUCCESSIONS = 64
 
 KEY_BYTES = 32
 HASH_BYTES = 32
 
-#: Reason why a genesis is pending: neither the configured root nor a chain that leads to it vouches for the genesis.
+#: Reason for a pending genesis: neither the configured root key nor its chain certifies the genesis.
 ROOT_UNKNOWN = "ROOT_UNKNOWN"
 
 
 class RejectionReason(enum.StrEnum):
-    """Why a succession is not added to a chain. The values are part of the API contract."""
+    """Reasons for rejecting a root key succession. The values are part of the API."""
 
     MALFORMED = "ROOT_SUCCESSION_MALFORMED"
     SIGNATURE_INVALID = "ROOT_SUCCESSION_SIGNATURE_INVALID"
@@ -45,43 +46,43 @@ class RejectionReason(enum.StrEnum):
 
 
 _DESCRIPTIONS: Final = {
-    RejectionReason.MALFORMED: "it has a malformed key, hash or number",
-    RejectionReason.SIGNATURE_INVALID: "one of the two roots did not sign it",
-    RejectionReason.OUT_OF_ORDER: "it does not follow the one before it",
-    RejectionReason.FORKED: "the root already has another successor",
-    RejectionReason.ROOT_RETURNS: "the new root is an earlier root of this chain",
-    RejectionReason.OTHER_GENESIS: "it vouches for the genesis of another federation",
-    RejectionReason.TOO_MANY: f"a chain has at most {MAX_SUCCESSIONS} successions",
-    RejectionReason.FOREIGN: "it does not include the configured root",
+    RejectionReason.MALFORMED: "malformed key, hash or sequence number",
+    RejectionReason.SIGNATURE_INVALID: "missing a valid signature from the old or the new root key",
+    RejectionReason.OUT_OF_ORDER: "does not follow the previous succession",
+    RejectionReason.FORKED: "the old root key already has a different successor",
+    RejectionReason.ROOT_RETURNS: "the new root key was already used earlier in the chain",
+    RejectionReason.OTHER_GENESIS: "refers to the genesis of a different federation",
+    RejectionReason.TOO_MANY: f"too many successions (limit {MAX_SUCCESSIONS})",
+    RejectionReason.FOREIGN: "does not include the configured root key",
 }
 
 
-class Difference(enum.Enum):
-    """Why another controller's chain, valid in itself, contradicts the chain known here."""
+class RootChainMismatch(enum.Enum):
+    """The ways in which a peer's otherwise valid root key chain can be incompatible with the local chain."""
 
-    #: It does not include the configured root, or it vouches for another genesis.
+    #: The peer's chain does not include the configured root key, or certifies a different genesis.
     FOREIGN = "FOREIGN"
     #: The two chains have different successors of the same root.
     FORKED = "FORKED"
-    #: It leads to the configured root, and nothing here leads from that root to the genesis.
+    #: The peer's chain links the genesis to the configured root key, and is missing from the local configuration.
     NEEDED_HERE = "NEEDED_HERE"
 
 
-class RootChainRefused(Exception):
-    """The chain is invalid, or it does not include the configured root.
+class InvalidRootChain(Exception):
+    """The root key chain is invalid or does not include the configured root key.
 
-    `number` is the position of the first invalid succession, or 0 if the error is about the whole chain.
+    `number` is the 1-based position of the first invalid succession, or 0 if the error concerns the whole chain.
     """
 
     def __init__(self, rejection: RejectionReason, number: int = 0) -> None:
-        what = f"succession {number} of the root" if number else "the chain of roots"
-        super().__init__(f"{what}: {_DESCRIPTIONS[rejection]}")
+        prefix = f"invalid root key succession {number}" if number else "invalid root key chain"
+        super().__init__(f"{prefix}: {_DESCRIPTIONS[rejection]}")
         self.rejection = rejection
         self.number = number
 
 
 class RootSigner(Protocol):
-    """The private key of a root, used during the key ceremony."""
+    """A root private key, used during the key ceremony."""
 
     @property
     def public_key(self) -> bytes:
@@ -100,19 +101,26 @@ def genesis_message(genesis: facts_pb2.Genesis) -> bytes:
 
 
 def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
-    """Returns the hash that identifies a genesis, 32 bytes. The signature is not part of it."""
+    """Returns the 32-byte hash that identifies a genesis. The hash excludes the signature."""
     return hashlib.sha256(genesis_message(genesis)).digest()
 
 
-def succeed(
-    before: Sequence[signing_key_pb2.RootSuccession],
+def sign_succession(
+    chain: Sequence[signing_key_pb2.RootSuccession],
     genesis_digest: bytes,
     old: RootSigner,
     new: RootSigner,
 ) -> signing_key_pb2.RootSuccession:
-    """Returns the next succession, signed by both roots, for a genesis with this hash. `check_chain` verifies it."""
+    """Creates the next root key succession, signed by both keys. Use `check_chain` to verify the result.
+
+    Args:
+        chain: The existing successions, oldest first.
+        genesis_digest: The `genesis_hash` of the federation.
+        old: The current root key.
+        new: The root key that replaces it.
+    """
     succession = signing_key_pb2.RootSuccession(
-        number=len(before) + 1,
+        number=len(chain) + 1,
         old_public_key=old.public_key,
         new_public_key=new.public_key,
         genesis_hash=genesis_digest,
@@ -123,25 +131,27 @@ def succeed(
 
 
 def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession]) -> None:
-    """Verifies a whole chain from its first succession. Raises `RootChainRefused`."""
+    """Verifies every succession in a root key chain. Raises `InvalidRootChain` if the chain is invalid."""
     if len(chain) > MAX_SUCCESSIONS:
-        raise RootChainRefused(RejectionReason.TOO_MANY)
-    for at, succession in enumerate(chain):
-        rejection = _check_succession(verifier, chain[:at], succession)
+        raise InvalidRootChain(RejectionReason.TOO_MANY)
+    for index, succession in enumerate(chain):
+        rejection = _check_succession(verifier, chain[:index], succession)
         if rejection is not None:
-            raise RootChainRefused(rejection, at + 1)
+            raise InvalidRootChain(rejection, index + 1)
 
 
-def roots_of(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
-    """Returns the public keys of a chain's roots, the first one first. Empty for an empty chain."""
-    return [each.old_public_key for each in chain[:1]] + [each.new_public_key for each in chain]
+def root_keys_in_chain(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
+    """Returns the root public keys in a chain, oldest first."""
+    return [first.old_public_key for first in chain[:1]] + [
+        succession.new_public_key for succession in chain
+    ]
 
 
 class RootChain:
-    """The configured root and the known part of its chain.
+    """The configured root key and its known chain of successions.
 
-    `configured_chain` is the part of the chain known before any event; it must include the configured root. Raises
-    `RootChainRefused`.
+    `configured_chain` contains the successions that are known before any event is read. Raises `InvalidRootChain` if
+    that chain is invalid or does not include `root_key`.
     """
 
     def __init__(
@@ -151,11 +161,11 @@ class RootChain:
         configured_chain: Sequence[signing_key_pb2.RootSuccession] = (),
     ) -> None:
         check_chain(verifier, configured_chain)
-        if configured_chain and root_key not in roots_of(configured_chain):
-            raise RootChainRefused(RejectionReason.FOREIGN)
+        if configured_chain and root_key not in root_keys_in_chain(configured_chain):
+            raise InvalidRootChain(RejectionReason.FOREIGN)
         self.root_key = root_key
         self.configured_chain = tuple(configured_chain)
-        #: Hash of the genesis in force; empty if there is none.
+        #: Hash of the active genesis, or empty if there is none yet.
         self.genesis_hash = b""
         self.verifier = verifier
         self._chain: list[signing_key_pb2.RootSuccession] = list(configured_chain)
@@ -167,7 +177,7 @@ class RootChain:
 
     @property
     def current(self) -> bytes:
-        """The root at the end of the chain. New configurations should use this one."""
+        """The newest root key, which new configurations should use."""
         return self._chain[-1].new_public_key if self._chain else self.root_key
 
     @property
@@ -180,9 +190,9 @@ class RootChain:
         return " ".join(parts)
 
     def is_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
-        """Tells whether the configured root vouches for a genesis.
+        """Returns whether the configured root key certifies `genesis`.
 
-        If the chain has successions, this is the one genesis for which all its roots vouch.
+        After a rotation, only the genesis that the successions refer to is valid.
         """
         if not self._chain:
             return self.verifier.verify(self.root_key, genesis_message(genesis), genesis.signature)
@@ -192,53 +202,55 @@ class RootChain:
         )
 
     def adopt(self, genesis: facts_pb2.Genesis) -> None:
-        """Remembers the genesis that is now in force."""
+        """Records `genesis` as the active genesis."""
         self.genesis_hash = genesis_hash(genesis)
 
     def rejection_reason(
         self, succession: signing_key_pb2.RootSuccession
     ) -> RejectionReason | None:
         """Returns why a succession cannot be added, or None if it is the next one or already known."""
-        number, known = succession.number, len(self._chain)
-        before = self._chain[: number - 1] if 0 < number <= known else self._chain
-        rejection = _check_succession(self.verifier, before, succession)
+        number, chain_length = succession.number, len(self._chain)
+        predecessors = self._chain[: number - 1] if 0 < number <= chain_length else self._chain
+        rejection = _check_succession(self.verifier, predecessors, succession)
         if rejection is not None:
             return rejection
-        if number <= known:
+        if number <= chain_length:
             is_same = _signed_bytes(self._chain[number - 1]) == _signed_bytes(succession)
             return None if is_same else RejectionReason.FORKED
-        return None if before else self._check_first(succession)
+        return None if predecessors else self._check_first(succession)
 
     def take(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
-        """Adds a succession. Returns the objection, if there is one."""
+        """Appends a succession unless it is already known. Returns the rejection reason, or None if it is valid."""
         rejection = self.rejection_reason(succession)
         if rejection is None and succession.number > len(self._chain):
             self._chain.append(succession)
         return rejection
 
-    def difference(self, other: Sequence[signing_key_pb2.RootSuccession]) -> Difference | None:
-        """Returns why another chain contradicts this one, or None. It must be valid in itself (`check_chain`)."""
+    def difference(
+        self, other: Sequence[signing_key_pb2.RootSuccession]
+    ) -> RootChainMismatch | None:
+        """Returns how `other` conflicts with this chain, or None. `other` must already have passed `check_chain`."""
         if not other:
             return None
-        is_here = self.root_key in roots_of(other)
-        known = self._chain[0].genesis_hash if self._chain else self.genesis_hash
-        if known and known != other[0].genesis_hash:
-            return Difference.FOREIGN
+        includes_root_key = self.root_key in root_keys_in_chain(other)
+        local_genesis_hash = self._chain[0].genesis_hash if self._chain else self.genesis_hash
+        if local_genesis_hash and local_genesis_hash != other[0].genesis_hash:
+            return RootChainMismatch.FOREIGN
         if self._chain:
             if all(
                 _signed_bytes(a) == _signed_bytes(b)
                 for a, b in zip(self._chain, other, strict=False)
             ):
                 return None
-            return Difference.FORKED if is_here else Difference.FOREIGN
-        if not is_here:
-            return Difference.FOREIGN
+            return RootChainMismatch.FORKED if includes_root_key else RootChainMismatch.FOREIGN
+        if not includes_root_key:
+            return RootChainMismatch.FOREIGN
         if other[0].old_public_key == self.root_key:
             return None
-        return Difference.FORKED if self.genesis_hash else Difference.NEEDED_HERE
+        return RootChainMismatch.FORKED if self.genesis_hash else RootChainMismatch.NEEDED_HERE
 
     def _check_first(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
-        """Checks the first known succession: it must follow the configured root and vouch for the genesis in force."""
+        """Checks that the first succession starts at the configured root key and refers to the active genesis."""
         if succession.old_public_key != self.root_key:
             return RejectionReason.OUT_OF_ORDER
         if self.genesis_hash and succession.genesis_hash != self.genesis_hash:
@@ -248,38 +260,38 @@ class RootChain:
 
 def _check_succession(
     verifier: Verifier,
-    before: Sequence[signing_key_pb2.RootSuccession],
+    chain: Sequence[signing_key_pb2.RootSuccession],
     succession: signing_key_pb2.RootSuccession,
 ) -> RejectionReason | None:
-    """Returns why a succession cannot follow the successions in `before`, or None if it can."""
-    old, new = succession.old_public_key, succession.new_public_key
+    """Returns the reason why `succession` cannot be appended to `chain`, or None if it can."""
+    old_key, new_key = succession.old_public_key, succession.new_public_key
     if not (
         succession.number
-        and len(old) == len(new) == KEY_BYTES
+        and len(old_key) == len(new_key) == KEY_BYTES
         and len(succession.genesis_hash) == HASH_BYTES
     ):
         return RejectionReason.MALFORMED
     if succession.number > MAX_SUCCESSIONS:
         return RejectionReason.TOO_MANY
-    signed = _signed_bytes(succession)
+    signed_bytes = _signed_bytes(succession)
     if not (
-        verifier.verify(old, ENDORSEMENT_TAG + signed, succession.endorsement)
-        and verifier.verify(new, ACCEPTANCE_TAG + signed, succession.acceptance)
+        verifier.verify(old_key, ENDORSEMENT_TAG + signed_bytes, succession.endorsement)
+        and verifier.verify(new_key, ACCEPTANCE_TAG + signed_bytes, succession.acceptance)
     ):
         return RejectionReason.SIGNATURE_INVALID
-    if old in roots_of(before)[:-1] and signed not in map(_signed_bytes, before):
+    if old_key in root_keys_in_chain(chain)[:-1] and signed_bytes not in map(_signed_bytes, chain):
         return RejectionReason.FORKED
-    if succession.number != len(before) + 1 or (before and before[-1].new_public_key != old):
+    if succession.number != len(chain) + 1 or (chain and chain[-1].new_public_key != old_key):
         return RejectionReason.OUT_OF_ORDER
-    if new == old or new in roots_of(before):
+    if new_key == old_key or new_key in root_keys_in_chain(chain):
         return RejectionReason.ROOT_RETURNS
-    if before and before[0].genesis_hash != succession.genesis_hash:
+    if chain and chain[0].genesis_hash != succession.genesis_hash:
         return RejectionReason.OTHER_GENESIS
     return None
 
 
 def _signed_bytes(succession: signing_key_pb2.RootSuccession) -> bytes:
-    """Returns the bytes that both roots sign, after their tags."""
+    """Returns the bytes that both root keys sign, excluding the domain separation tag."""
     return b"".join(
         (
             succession.number.to_bytes(4, "big"),

@@ -1,4 +1,4 @@
-"""The state of one stream: how far it is received and how far it is in effect."""
+"""Tracks how much of each event stream has been received and applied."""
 
 from __future__ import annotations
 
@@ -9,33 +9,33 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
-from federation.events.chain import REMOVED, extend
+from federation.events.chain import REMOVED, extend_chain
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.rules.stream_index import StreamIndex
 from souverix.internal.v1 import event_pb2
 
-#: Size of the cache of the controller's own stream names: its domains times their lanes.
+#: Number of cached local stream IDs, sized for a controller's domains times their lanes.
 OWN_STREAM_CACHE_SIZE = 4_096
 
 
 class ReceivedRun(NamedTuple):
-    """A received run that is not in effect yet: its seal, its events, and whether the seal was verified at receipt."""
+    """A received run that has not been applied yet. `verified` is true if its seal was checked on receipt."""
 
     seal: event_pb2.Seal
     writes: Sequence[Write | None]
     verified: bool
-    #: Only for a run that waits: the chain hash before its first event, and the bytes of its events.
+    #: The chain hash before the first event, and the serialized events. Set only if the run may need rechecking.
     follows: bytes = b""
     events: Sequence[bytes] = ()
 
     @property
     def first_sequence(self) -> int:
-        """Number of the first event."""
+        """The sequence number of the first event."""
         return self.seal.sequence - len(self.writes) + 1
 
     def kinds(self) -> dict[str, int]:
-        """Returns the number of events of each backlog kind. Removed and invalid events count as messages."""
+        """Counts the events by backlog kind. Compacted and invalid events are counted as messages."""
         aspects = [write.aspect for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
@@ -44,13 +44,13 @@ class ReceivedRun(NamedTuple):
         return kinds
 
     def with_events(self, events: Sequence[bytes], follows: bytes) -> ReceivedRun:
-        """Returns the run with the data needed to check it again later, also in parts."""
+        """Returns a copy that carries the serialized events and preceding chain hash, so that it can be rechecked."""
         return self._replace(events=tuple(events), follows=follows)
 
 
 @dataclass(slots=True)
 class StreamState:
-    """How far one stream is received and in effect."""
+    """The received and applied positions of one stream, and the runs that are waiting to be applied."""
 
     received: int
     chain_hash: bytes
@@ -59,43 +59,43 @@ class StreamState:
     waiting_reason: str = ""
     quarantine_reason: str = ""
     index: StreamIndex = field(default_factory=StreamIndex)
-    #: Keys that signed the events in effect, in order: (first event, key id). The key id is empty if a decision or a
-    #: revocation confirms the events instead.
+    #: The signing keys of the applied events, as (first sequence number, key ID) in order. The key ID is empty for
+    #: events that were certified by an upstream decision or revocation instead.
     keys: list[tuple[int, str]] = field(default_factory=list)
-    #: Events skipped because of decisions: (first, last), in order.
+    #: Ranges of events that an operator discarded, as (first, last) in order.
     skipped: list[tuple[int, int]] = field(default_factory=list)
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of the waiting events."""
+        """The total size of the events that are waiting to be applied."""
         return sum(sum(map(len, run.events)) for run in self.waiting)
 
     def note_key(self, key_id: str) -> None:
-        """Records the key that signed the next events to take effect."""
+        """Records the signing key of the events that are about to be applied."""
         if not self.keys or self.keys[-1][1] != key_id:
             self.keys.append((self.applied + 1, key_id))
 
     def key_ranges(self) -> Iterator[tuple[int, int, str]]:
-        """Returns the events in effect by signing key: (first, last, key id). Leaves out events without a key id."""
+        """Yields (first, last, key ID) for each range of applied events, omitting ranges without a key ID."""
         ends = [first - 1 for first, _ in self.keys[1:]] + [self.applied]
         for (first, key_id), last in zip(self.keys, ends, strict=True):
             if key_id and first <= last:
                 yield first, min(last, self.applied), key_id
 
     def skip_to(self, last: int) -> None:
-        """Skips the events up to `last`, so that they have no effect."""
+        """Advances the applied position to `last` without applying the events in between."""
         self.skipped.append((self.applied + 1, last))
         self.applied = last
 
     def has_skipped(self, sequence: int) -> bool:
-        """Tells whether an event was skipped."""
+        """Returns whether the event was skipped instead of applied."""
         return any(first <= sequence <= last for first, last in self.skipped)
 
     def chain_hash_at(self, sequence: int, claimed: bytes) -> bytes | None:
-        """Returns the chain hash after a waiting event or the last event held, or None if it is not in memory.
+        """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
-        If the event was removed, nobody can compute the hash. Then the `claimed` one counts: the event was old, and its
-        stream was undisputed.
+        Only the last received event and the waiting events are available. If compaction makes the hash impossible to
+        compute, `claimed` is trusted, because only old events of undisputed streams are compacted.
         """
         if sequence == self.received:
             return self.chain_hash
@@ -104,17 +104,17 @@ class StreamState:
                 return run.seal.chain_hash
             if run.first_sequence <= sequence < run.seal.sequence and run.follows:
                 events = run.events[: sequence - run.first_sequence + 1]
-                return claimed if REMOVED in events else extend(run.follows, events)
+                return claimed if REMOVED in events else extend_chain(run.follows, events)
         return None
 
     def is_at(self, sequence: int, chain_hash: bytes) -> bool:
-        """Tells whether the stream has this chain hash after an event, or does not reach the event."""
+        """Returns whether the chain hash after event `sequence` matches, or the event has not been received yet."""
         return sequence > self.received or self.chain_hash_at(sequence, chain_hash) == chain_hash
 
 
 @lru_cache(OWN_STREAM_CACHE_SIZE)
 def own_stream(domain: str, origin: Origin, aspect: Aspect) -> StreamId:
-    """Returns the stream in which an origin writes an aspect of a domain."""
+    """Returns the stream to which `origin` writes events for the given domain and aspect."""
     return StreamId(domain, origin, aspect.lane)
 
 

@@ -1,10 +1,11 @@
-"""Finds the events of a log that no longer count, because their stream continues with other events.
+"""Tracks the events that fork repair has dropped from a log.
 
-A log can be set back, for example when it is restored from a backup. If its controller continues to write, the log and
-its peers hold different events under the same numbers. A repair commit then says up to which event each stream stays.
-Later events of earlier commits are dropped, and the peer's version follows. Raft repairs a follower's log in a similar
-way (Ongaro and Ousterhout, 2014, §5.3). Here, however, the bytes stay in place, and events that nobody else had are
-appended again under new numbers.
+A log can be rolled back, for example by restoring an old disk image. If the controller then keeps writing, it and its
+peers have different events under the same sequence numbers. A repair commit *truncates* each forked stream to the last
+common event, and the stream continues with the peer's version.
+
+Truncation is logical: the dropped events stay in their commits, and replay filters them out. See
+`federation.sync.fork_search` for the repair algorithm and an example.
 """
 
 from __future__ import annotations
@@ -21,20 +22,19 @@ from souverix.internal.v1 import event_pb2
 
 
 class Truncation(NamedTuple):
-    """Commits before `offset` count for this stream only up to event `last_sequence`."""
+    """Drops a stream's events after `last_sequence` from all commits up to `offset`."""
 
     offset: int
     stream: StreamId
     last_sequence: int
-    #: Number of the last dropped event, and the chain hash after it.
+    #: Sequence number of the last dropped event, and the chain hash after it.
     dropped_sequence: int
     dropped_hash: bytes
-    #: Incarnation of the log's controller when it wrote that commit.
+    #: The local controller's incarnation when it wrote the truncation.
     incarnation: int
-    #: The peer whose version follows.
+    #: The peer whose version of the stream replaces the dropped events.
     peer: str
-    #: Offset of the first commit of this log that already holds that version, or its beginning; None if it is still to
-    #: come.
+    #: Offset of the first commit that contains part of the peer's version, or None if it had not been received yet.
     adopted_offset: int | None
 
 
@@ -42,39 +42,40 @@ class Truncations(dict[StreamId, list[Truncation]]):
     """All truncations of one log, by stream."""
 
     def follow(self, stream: StreamId, peer: str) -> bool:
-        """Tells whether a stream was truncated before to continue with this peer's version."""
-        return any(each.peer == peer for each in self.get(stream, ()))
+        """Returns whether the stream has already been truncated in favour of this peer's version."""
+        return any(truncation.peer == peer for truncation in self.get(stream, ()))
 
     def has_dropped(self, stream: StreamId, chain_hash: bytes) -> bool:
-        """Tells whether this log gave up a version of a stream that ended with this chain hash."""
-        return any(each.dropped_hash == chain_hash for each in self.get(stream, ()))
+        """Returns whether this log has dropped a version of the stream that ended with `chain_hash`."""
+        return any(truncation.dropped_hash == chain_hash for truncation in self.get(stream, ()))
 
     def adopted_from_child(self, stream: StreamId) -> bool:
-        """Returns whether a child's version of a stream was taken into this log, if others above wrote the stream."""
-        return any(each.adopted_offset is not None for each in self.get(stream, ()))
+        """Returns whether this log has adopted a child's version of a stream that was written upstream."""
+        return any(truncation.adopted_offset is not None for truncation in self.get(stream, ()))
 
     def add(self, truncations: Iterable[Truncation]) -> None:
-        """Adds truncations."""
+        """Adds truncations, ignoring duplicates."""
         for truncation in truncations:
-            known = self.setdefault(truncation.stream, [])
-            if truncation not in known:
-                known.append(truncation)
-                known.sort(key=lambda each: each.offset)
+            stream_truncations = self.setdefault(truncation.stream, [])
+            if truncation not in stream_truncations:
+                stream_truncations.append(truncation)
+                stream_truncations.sort(key=lambda entry: entry.offset)
 
     def replacing(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
-        """Returns the truncations that dropped another event with the number `sequence`, which a writer may have seen
-        that has seen the stream up to event `seen`.
-        """
-        for each in self.get(stream, ()):
-            if each.last_sequence < sequence <= seen <= each.dropped_sequence:
-                yield each
+        """Yields the truncations whose dropped range includes all events from `sequence` to `seen`.
 
-    def last_in_common(self, stream: StreamId, by: int) -> int:
-        """Returns up to which event a stream stays, according to the truncation in the commit at offset `by`."""
-        return next(t.last_sequence for t in self[stream] if t.offset == by)
+        A writer whose causal context ends at `seen` may have seen those dropped events instead of their replacements.
+        """
+        for truncation in self.get(stream, ()):
+            if truncation.last_sequence < sequence <= seen <= truncation.dropped_sequence:
+                yield truncation
+
+    def last_in_common(self, stream: StreamId, truncation_offset: int) -> int:
+        """Returns the stream's last event that was kept by the truncation at `truncation_offset`."""
+        return next(t.last_sequence for t in self[stream] if t.offset == truncation_offset)
 
     def filter_commit(self, commit: event_pb2.Commit) -> event_pb2.Commit:
-        """Returns the commit with only the runs that count. Returns the same object if nothing changes."""
+        """Returns the commit with dropped runs removed and adopted runs added, or `commit` itself if unchanged."""
         if not self:
             return commit
         runs = [run for run, dropped_by in self.runs(commit) if dropped_by is None]
@@ -87,7 +88,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
         return filtered
 
     def runs(self, commit: event_pb2.Commit) -> Iterator[tuple[event_pb2.Run, int | None]]:
-        """Returns the runs of a commit, each with the offset of the commit that dropped it, or None if it counts."""
+        """Yields each run of a commit with the offset of the truncation that dropped it, or None if it is valid."""
         if not self:
             yield from ((run, None) for run in commit.runs)
             return
@@ -97,18 +98,20 @@ class Truncations(dict[StreamId, list[Truncation]]):
         for adopted in commit.repair.adopted:
             run = adopted.run
             stream = stream_from_message(run.stream)
-            for each in self.get(stream, ()):
+            for truncation in self.get(stream, ()):
                 if (
-                    each.peer == adopted.peer
-                    and each.adopted_offset is not None
-                    and each.adopted_offset <= commit.offset < each.offset
+                    truncation.peer == adopted.peer
+                    and truncation.adopted_offset is not None
+                    and truncation.adopted_offset <= commit.offset < truncation.offset
                 ):
-                    yield run, self._dropped_by(stream, each.offset + 1, run.seal.sequence)
+                    yield run, self._dropped_by(stream, truncation.offset + 1, run.seal.sequence)
                     break
 
     def _dropped_by(self, stream: StreamId, offset: int, sequence: int) -> int | None:
-        """Returns the offset of the commit that drops a run which ends with event `sequence` and would count from the
-        commit at `offset` on, or None. A truncation comes last in its commit.
+        """Returns the offset of the truncation that drops a run, or None if the run is still valid.
+
+        The run takes effect at `offset` and ends with event `sequence`. A truncation also applies to the runs in its
+        own commit.
         """
         for truncation in self.get(stream, ()):
             if offset <= truncation.offset and sequence > truncation.last_sequence:
@@ -116,35 +119,35 @@ class Truncations(dict[StreamId, list[Truncation]]):
         return None
 
 
-def truncations_of(commit: event_pb2.Commit) -> list[Truncation]:
+def parse_truncations(commit: event_pb2.Commit) -> list[Truncation]:
     """Returns the truncations in a commit."""
     repair = commit.repair
     return [
         Truncation(
             commit.offset,
-            stream_from_message(each.stream),
-            each.last_sequence,
-            each.dropped_sequence,
-            each.dropped_hash,
+            stream_from_message(truncation.stream),
+            truncation.last_sequence,
+            truncation.dropped_sequence,
+            truncation.dropped_hash,
             repair.incarnation,
             repair.peer,
-            each.adopted_offset if each.HasField("adopted_offset") else None,
+            truncation.adopted_offset if truncation.HasField("adopted_offset") else None,
         )
-        for each in repair.truncations
+        for truncation in repair.truncations
     ]
 
 
 class MaskedWrite(NamedTuple):
-    """An own write that came back, and was dropped because another write had seen another version of its stream."""
+    """A recovered local write that only appears to be superseded, because its sequence number was used twice."""
 
     stream: StreamId
     write: Write
-    #: The last event that both versions have in common.
+    #: The last event that both versions of the stream have in common.
     common: int
 
 
-class Reappending:
-    """Own events that must be appended again: those that only this log held, in log order, and the masked ones."""
+class ReappendQueue:
+    """The local events that must be reappended after a fork repair: dropped events and masked writes."""
 
     def __init__(self) -> None:
         #: Offset of the truncating commit -> offsets of the commits with the dropped events.
@@ -158,36 +161,38 @@ class Reappending:
     def __bool__(self) -> bool:
         return bool(self._offsets or self.masked)
 
-    def dropped(self, offset: int, by: int) -> None:
-        """Records that the commit at offset `by` drops an own run of the commit at `offset`."""
-        offsets = self._waiting.setdefault(by, [])
+    def dropped(self, offset: int, truncation_offset: int) -> None:
+        """Records that the truncation at `truncation_offset` drops a local run from the commit at `offset`."""
+        offsets = self._waiting.setdefault(truncation_offset, [])
         if not offsets or offsets[-1] != offset:
             offsets.append(offset)
 
-    def truncated(self, by: int) -> None:
-        """Makes the events due that the commit at offset `by` drops. Called when the replay reaches this commit."""
-        self._offsets = deque(self._waiting.pop(by, ()))
-        self.by, self._events_done = by, 0
+    def truncated(self, truncation_offset: int) -> None:
+        """Queues the events that a truncation dropped. Called when replay reaches the truncation's commit."""
+        self._offsets = deque(self._waiting.pop(truncation_offset, ()))
+        self.by, self._events_done = truncation_offset, 0
 
     def done(self, offset: int, events: int) -> None:
-        """Records that all commits before `offset` and `events` events of the one there are appended again."""
+        """Records that all commits before `offset`, and the first `events` events at `offset`, are reappended."""
         while self._offsets and self._offsets[0] < offset:
             self._offsets.popleft()
         self._events_done = events
 
     def next(self, count: int) -> list[int]:
-        """Returns the offsets of the next commits to append again, at most `count`."""
+        """Returns the offsets of up to `count` commits to reappend next."""
         return list(islice(self._offsets, count))
 
     def events_done(self, offset: int) -> int:
-        """Returns how many events of a due commit are appended again already."""
+        """Returns how many events from the commit at `offset` have already been reappended."""
         return self._events_done if self._offsets and self._offsets[0] == offset else 0
 
     def record_applied(self, key: Key, write: Write) -> None:
-        """Handles an own write that took effect. A masked write is settled if this write repeats or follows it."""
-        due = self.masked.get(key)
-        if due is None:
+        """Removes the key's masked write from the queue if the applied local `write` repeats or supersedes it."""
+        masked_write = self.masked.get(key)
+        if masked_write is None:
             return
-        follows = write.origin == due.write.origin and covers(write.context, due.write.dot)
-        if follows or write.stamp == due.write.stamp:
+        supersedes = write.origin == masked_write.write.origin and covers(
+            write.context, masked_write.write.dot
+        )
+        if supersedes or write.stamp == masked_write.write.stamp:
             del self.masked[key]

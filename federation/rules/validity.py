@@ -1,9 +1,9 @@
-"""Decides whether events that are in effect are still valid, and how far a stream may take effect.
+"""Decides how much of a stream can be applied, and detects applied events that have become invalid.
 
-Some facts invalidate events, whether these events arrive before or after the fact. If such a fact is found after its
-events took effect, the state must be rebuilt (`needs_rebuild`). The log is then replayed with the invalidations
-already known (`preloaded`). The result is final once the invalidations known beforehand equal those found in the log
-(see docs/develop/protocol/events.md).
+Some records, such as revocations, invalidate events retroactively. If such a record is found after the affected events
+were applied, the state must be rebuilt (`needs_rebuild`). The log is then replayed with the invalidations loaded in
+advance (`preloaded`). The result is final once the preloaded invalidations match those found in the log (see
+docs/develop/protocol/events.md).
 """
 
 from __future__ import annotations
@@ -18,36 +18,36 @@ from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
 from federation.rules.authority import AuthorityTable
 from federation.rules.bounds import (
-    BOUNDING_FACTS,
     CHAIN_CONTRADICTED,
+    INVALIDATING_ASPECTS,
     STREAM_SEALED,
-    Bounds,
-    Decision,
     KnownInvalidations,
-    Limit,
+    RangeDecision,
+    StreamLimit,
+    StreamRestrictions,
 )
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 
-#: Reasons that no later fact can remove. The following events of such a stream are not kept in memory.
+#: Permanent rejection reasons. The remaining events of such a stream are not kept in memory.
 FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
 
 
-class Part(NamedTuple):
-    """What happens to the events of a run up to event `last`."""
+class RunSegment(NamedTuple):
+    """Describes how to handle a run's events up to sequence number `last`."""
 
     last: int = 0
-    #: Why they may not take effect now; empty if they may.
+    #: The reason why the events cannot be applied now, or empty if they can.
     reason: str = ""
     #: True if the events are skipped.
     skipped: bool = False
-    #: True if a controller above confirms who wrote the events.
+    #: True if an upstream controller has certified the events, so their signing key need not be checked.
     vouched: bool = False
 
 
-class Validity:
-    """Checks whether the events in effect are valid, apart from keys and authority."""
+class ValidityChecker:
+    """Checks events against revocations, key rotations, operator decisions and truncations."""
 
     def __init__(
         self,
@@ -56,16 +56,16 @@ class Validity:
         authority: AuthorityTable,
         streams: Mapping[StreamId, StreamState],
     ) -> None:
-        self.bounds = Bounds()
-        #: Events of the log that no longer count, because their streams continue with other events.
+        self.bounds = StreamRestrictions()
+        #: The truncations that determine which events replay must drop.
         self.truncations = Truncations()
-        #: Streams whose truncation was found late. Their next events do not follow the events held here.
+        #: Streams with a truncation that was not preloaded. Their later runs are ignored until the rebuild.
         self.truncated_late: set[StreamId] = set()
         #: Invalidations known before the replay reaches their events.
         self.preloaded = KnownInvalidations()
         #: Invalidations found in the log.
         self.discovered = KnownInvalidations()
-        #: True if something in effect was invalidated by a fact found later: a rebuild is required.
+        #: True if an applied event was later invalidated, so the state must be rebuilt.
         self.needs_rebuild = False
         self._controller = controller
         self._keys = keys
@@ -75,19 +75,19 @@ class Validity:
     # Known invalidations.
 
     def preload(self, invalidations: KnownInvalidations) -> None:
-        """Sets the invalidations known beforehand. Call it before anything is applied."""
+        """Loads invalidations ahead of a replay. Must be called before any commit is applied."""
         self.preloaded = invalidations
         self.discovered.contradicted.update(invalidations.contradicted)
         self._put_all(invalidations)
 
     def restore(self, discovered: KnownInvalidations, *, needs_rebuild: bool) -> None:
-        """Restores the invalidations that were found before the state was stored."""
+        """Restores the discovered invalidations from a checkpoint."""
         self.discovered = discovered
         self.needs_rebuild = needs_rebuild
         self._put_all(discovered)
 
     def take(self, aspect: Aspect, body: Any) -> None:
-        """Applies a fact of `BOUNDING_FACTS` that took effect."""
+        """Adds a record of one of the `INVALIDATING_ASPECTS`, and requests a rebuild if it affects applied events."""
         raw = body.SerializeToString(deterministic=True)
         self.discovered.add(aspect, raw)
         if aspect == KEY_SUCCESSION:
@@ -97,7 +97,7 @@ class Validity:
             self.needs_rebuild = self.needs_rebuild or self._has_invalid_events(body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
-        """Applies truncations: streams continue after an earlier event, or with events in earlier commits."""
+        """Adds truncations, and requests a rebuild if they drop or adopt events in commits already replayed."""
         for truncation in truncations:
             self.discovered.truncations.add(truncation)
             if truncation in self.preloaded.truncations:
@@ -113,110 +113,126 @@ class Validity:
     def masked(
         self, stream: StreamId, merged: Siblings, siblings: Siblings
     ) -> Iterator[MaskedWrite]:
-        """Returns own writes that a merge has dropped by mistake after a truncation.
+        """Yields the local writes that a merge wrongly treated as superseded after a truncation.
 
-        `merged` are the writes of a key before the merge, and `siblings` those that it kept. After a truncation, one
-        event number can stand for two events: the dropped one and the present one. A write that has seen the dropped
-        event then seems to have seen the present one.
+        After a truncation, one sequence number can refer to both a dropped event and its replacement. A write that had
+        seen the dropped event then appears to supersede the replacement. `merged` are the inputs to the merge, and
+        `siblings` are the writes that it kept.
         """
-        for lost in merged:
-            if lost in siblings or lost.origin.controller != self._controller:
+        for write in merged:
+            if write in siblings or write.origin.controller != self._controller:
                 continue
-            own = StreamId(stream.domain, lost.origin, stream.lane)
+            local_stream = StreamId(stream.domain, write.origin, stream.lane)
             for other in siblings:
-                if other.origin == lost.origin:
+                if other.origin == write.origin:
                     continue
-                seen = dict(other.context).get(lost.origin, 0)
+                seen_sequence = dict(other.context).get(write.origin, 0)
                 others = [s for s in siblings if s is not other]
-                for dropped in self.truncations.replacing(own, lost.sequence, seen):
-                    if self._may_have_seen(dropped, own, lost, other, others):
-                        yield MaskedWrite(own, lost, dropped.last_sequence)
+                for truncation in self.truncations.replacing(
+                    local_stream, write.sequence, seen_sequence
+                ):
+                    if self._may_have_seen(truncation, local_stream, write, other, others):
+                        yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
     def _may_have_seen(
-        self, dropped: Truncation, own: StreamId, present: Write, other: Write, others: list[Write]
+        self,
+        truncation: Truncation,
+        local_stream: StreamId,
+        replacement: Write,
+        other: Write,
+        others: list[Write],
     ) -> bool:
-        """Tells whether the writer of `other` may have seen the dropped event instead of the present one.
+        """Returns whether the writer of `other` may have seen the dropped event rather than `replacement`.
 
-        Controllers pass on an event before the writes that have seen it. So what was received before the truncation, or
-        before the present event, has seen the dropped one. What was received later may have seen either, if the dropped
-        version wrote this key too. Then its write was appended again, and is concurrent with `other`.
+        Controllers forward an event before any write that depends on it. A write that arrived before the truncation or
+        before the replacement must therefore have seen the dropped event. A write that arrived later is ambiguous only
+        if the dropped version also wrote this key. In that case the dropped write was reappended, and is among
+        `others`.
         """
-        other_stream = own._replace(origin=other.origin)
-        received = self._streams[other_stream].index.offset_holding(other.sequence)
-        replaced = self._streams[own].index.offset_holding(present.sequence)
-        # A truncation comes last in its commit.
-        came_before = received <= dropped.offset or received < replaced
-        # A truncated stream may have come from the peer together with the present event.
-        if other_stream not in self.truncations and came_before:
+        other_stream = local_stream._replace(origin=other.origin)
+        other_offset = self._streams[other_stream].index.offset_holding(other.sequence)
+        replacement_offset = self._streams[local_stream].index.offset_holding(replacement.sequence)
+        # A truncation takes effect after the runs in its own commit.
+        arrived_earlier = other_offset <= truncation.offset or other_offset < replacement_offset
+        # If the other stream was also truncated, it may have arrived together with the replacement.
+        if other_stream not in self.truncations and arrived_earlier:
             return True
-        return any(each.origin.controller == self._controller for each in others)
+        return any(sibling.origin.controller == self._controller for sibling in others)
 
     @property
     def is_final(self) -> bool:
-        """Tells whether the state is final at the end of the log: it depends only on what the log holds."""
+        """Whether a completed replay depends only on the log's contents, so that no further replay is needed."""
         return not self.needs_rebuild and self.discovered.covers(self.preloaded)
 
     def to_preload(self) -> KnownInvalidations:
-        """Returns the invalidations to know beforehand in the next replay, if the state is not final.
+        """Returns the invalidations to preload for the next replay, if the state is not final.
 
-        If the facts or the truncations changed, contradictions are searched again.
+        If the records or truncations have changed, contradicted streams are omitted so that they are re-evaluated.
         """
-        same = (
+        is_unchanged = (
             self.discovered.facts == self.preloaded.facts
             and self.discovered.truncations == self.preloaded.truncations
         )
-        contradicted = self.discovered.contradicted if same else set()
+        contradicted = self.discovered.contradicted if is_unchanged else set()
         return KnownInvalidations(self.discovered.facts, contradicted, self.discovered.truncations)
 
-    # Limits of streams.
+    # Stream limits.
 
-    def limit(self, stream: StreamId) -> Limit | None:
-        """Returns up to which event a stream counts, or None if it has no limit."""
-        bounds, is_within = self.bounds, self._authority.is_within
-        if not bounds.concern(stream) or self._authority.path_of(stream.domain) is not None:
-            return bounds.limit(stream, is_within)
-        # A domain without a place in the tree yet counts as below the domains that its writer serves. This controller's
-        # own events are always limited, because they were written before the tree was known.
-        own = stream.origin.controller == self._controller
-        served = self._keys.domains_of(stream.origin.controller)
-        return bounds.limit(
+    def limit(self, stream: StreamId) -> StreamLimit | None:
+        """Returns the stream's last valid event, or None if the stream is unrestricted."""
+        restrictions, is_within = self.bounds, self._authority.is_within
+        if not restrictions.concern(stream) or self._authority.path_of(stream.domain) is not None:
+            return restrictions.limit(stream, is_within)
+        # The domain is not in the tree yet, so assume that it descends from the domains that its writer serves.
+        # Revocations always apply to local events, which may have been written before the tree was known.
+        is_local = stream.origin.controller == self._controller
+        writer_domains = self._keys.domains_of(stream.origin.controller)
+        return restrictions.limit(
             stream,
-            lambda _, above: own or (bool(served) and all(is_within(d, above) for d in served)),
+            lambda _, ancestor: (
+                is_local
+                or (bool(writer_domains) and all(is_within(d, ancestor) for d in writer_domains))
+            ),
         )
 
-    def next_part(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun) -> Part:
-        """Decides what happens to the next part of the first waiting run of a stream with a limit or decisions."""
-        at, end = stream_state.applied + 1, run.seal.sequence
-        limit, vouched = self.limit(stream), False
+    def next_part(
+        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun
+    ) -> RunSegment:
+        """Decides how to handle the next events of `run`, in a stream that has a revocation or decisions."""
+        next_sequence, end = stream_state.applied + 1, run.seal.sequence
+        limit, is_certified = self.limit(stream), False
         if limit is not None:
             reason = self._check_limit(stream, stream_state, run, limit)
             if reason:
-                return Part(reason=reason)
+                return RunSegment(reason=reason)
             end = min(end, limit.last)
-            # The chain hash at the limit equals the one of the controller above. So that controller confirms the events
-            # up to there, with their keys.
-            vouched = stream_state.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
-        decision = self._decision_on(stream, stream_state, at)
+            # If the chain hash at the limit matches the revocation, the upstream controller has certified all events up
+            # to that point, whichever keys signed them.
+            is_certified = (
+                stream_state.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
+            )
+        decision = self._decision_on(stream, stream_state, next_sequence)
         if decision is not None and decision.discards:
             if stream_state.chain_hash_at(decision.last, decision.chain_hash) is None:
-                return Part(reason="DECISION_AHEAD")
-            return Part(min(end, decision.last), skipped=True)
+                return RunSegment(reason="DECISION_AHEAD")
+            return RunSegment(min(end, decision.last), skipped=True)
         if decision is not None:
-            return Part(min(end, decision.last), vouched=True)
-        starts = [d.first - 1 for d in self.bounds.decisions(stream) if d.first > at]
-        return Part(min([end, *starts]), vouched=vouched)
+            return RunSegment(min(end, decision.last), vouched=True)
+        boundaries = [d.first - 1 for d in self.bounds.decisions(stream) if d.first > next_sequence]
+        return RunSegment(min([end, *boundaries]), vouched=is_certified)
 
     def _check_limit(
-        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: Limit
+        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit
     ) -> str:
-        """Returns why a stream may not go on: it has reached its limit, or is not the version to which the controller
-        above refers. Returns an empty string if it may.
+        """Checks a run against the stream's limit. Returns a rejection reason, or an empty string.
+
+        The run is rejected if the limit has been reached, or if the stream's chain hash contradicts the revocation.
         """
         if stream_state.applied >= limit.last:
             return limit.reason
         if limit.chain_hash and run.seal.sequence >= limit.last:
-            found = stream_state.chain_hash_at(limit.last, limit.chain_hash)
-            if found is not None and found != limit.chain_hash:
+            local_hash = stream_state.chain_hash_at(limit.last, limit.chain_hash)
+            if local_hash is not None and local_hash != limit.chain_hash:
                 self.bounds.contradict(stream)
                 self.discovered.contradicted.add(stream)
                 self.needs_rebuild = self.needs_rebuild or stream_state.applied > 0
@@ -225,26 +241,26 @@ class Validity:
 
     def _decision_on(
         self, stream: StreamId, stream_state: StreamState, sequence: int
-    ) -> Decision | None:
-        """Returns the decision on an event if its chain hash matches.
+    ) -> RangeDecision | None:
+        """Returns the decision that covers an event and matches the stream's chain hash, or None.
 
-        A discard is also returned while the hash is not known yet.
+        A discard is also returned if the hash cannot be checked yet.
         """
         for decision in self.bounds.decisions(stream):
             if decision.first <= sequence <= decision.last:
-                found = stream_state.chain_hash_at(decision.last, decision.chain_hash)
-                if found == decision.chain_hash or (found is None and decision.discards):
+                local_hash = stream_state.chain_hash_at(decision.last, decision.chain_hash)
+                if local_hash == decision.chain_hash or (local_hash is None and decision.discards):
                     return decision
         return None
 
     # Invalidated events.
 
-    def _put_all(self, known: KnownInvalidations) -> None:
-        self.truncations.add(known.truncations)
-        for aspect in BOUNDING_FACTS:
-            for body in known.bodies(aspect):
+    def _put_all(self, invalidations: KnownInvalidations) -> None:
+        self.truncations.add(invalidations.truncations)
+        for aspect in INVALIDATING_ASPECTS:
+            for body in invalidations.bodies(aspect):
                 self._put(aspect, body)
-        for stream in known.contradicted:
+        for stream in invalidations.contradicted:
             self.bounds.contradict(stream)
 
     def _put(self, aspect: Aspect, body: Any) -> None:
@@ -257,7 +273,7 @@ class Validity:
             self.bounds.decide(body)
 
     def _has_invalid_events(self, controller: str) -> bool:
-        """Tells whether an event of a controller is in effect that would not take effect now."""
+        """Returns whether any applied event from `controller` has become invalid."""
         return any(
             self._is_invalidated(stream, stream_state)
             for stream, stream_state in self._streams.items()
@@ -272,12 +288,13 @@ class Validity:
         ):
             return True
         if any(
-            d.discards
-            and d.first <= stream_state.applied
-            and not stream_state.has_skipped(d.first)
-            # Memory holds the hash of the last event only. For earlier events, a replay finds it.
-            and stream_state.chain_hash_at(d.last, d.chain_hash) in (None, d.chain_hash)
-            for d in self.bounds.decisions(stream)
+            decision.discards
+            and decision.first <= stream_state.applied
+            and not stream_state.has_skipped(decision.first)
+            # Only the last event's hash is in memory. Checking an earlier event requires a replay.
+            and stream_state.chain_hash_at(decision.last, decision.chain_hash)
+            in (None, decision.chain_hash)
+            for decision in self.bounds.decisions(stream)
         ):
             return True
         return stream.origin.controller != self._controller and any(

@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
@@ -31,7 +31,7 @@ MAX_LISTED_WRITES = 1000
 MAX_NAME_CHARS = 256
 
 
-class _Write(NamedTuple):
+class _AuditedWrite(NamedTuple):
     time_ms: int
     domain: str
     origin: Origin
@@ -46,7 +46,7 @@ class AuditGapFinder:
     replaced. The entries of a current incarnation may still be in transit.
     """
 
-    def __init__(self, state: State, domain: str, origins: Iterable[Origin]) -> None:
+    def __init__(self, state: FederationState, domain: str, origins: Iterable[Origin]) -> None:
         self._state = state
         tree = state.authority
         self._current_incarnations = {
@@ -55,41 +55,49 @@ class AuditGapFinder:
             if incarnation > 1 and tree.is_within(tree.domain_served_by(controller) or "", domain)
         }
         self._entry_stamps: dict[str, set[int]] = defaultdict(set)
-        #: By controller and timestamp of the missing entry, then by domain and subject.
-        self._unmatched: dict[tuple[str, int], dict[tuple[str, str], _Write]] = defaultdict(dict)
+        #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
+        self._unmatched: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = defaultdict(
+            dict
+        )
 
     def add(self, stream: StreamId, run: event_pb2.Run) -> None:
-        """Examines a run of events of any lane."""
+        """Records the audit entries or audited writes in a run."""
         controller, incarnation = stream.origin
         current_incarnation = self._current_incarnations.get(controller)
         if current_incarnation is None:
             return
         if stream.lane is Lane.AUDIT:
-            for _, event in _events(run):
+            for _, event in _parse_events(run):
                 self._entry_stamps[controller].add(event.stamp)
                 self._unmatched.pop((controller, event.stamp), None)
         elif incarnation < current_incarnation:
-            for sequence, event in _events(run):
+            for sequence, event in _parse_events(run):
                 if event.audit_stamp and event.audit_stamp not in self._entry_stamps[controller]:
                     self._add_unmatched(stream, sequence, event)
 
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
-        """Returns the gaps, by the audit stream of the domain and origin of their writes."""
-        by_stream: dict[StreamId, list[_Write]] = defaultdict(list)
+        """Returns the gaps, keyed by the audit stream for the writes' domain and origin."""
+        by_stream: dict[StreamId, list[_AuditedWrite]] = defaultdict(list)
         for writes in self._unmatched.values():
             for write in writes.values():
                 by_stream[StreamId(write.domain, write.origin, Lane.AUDIT)].append(write)
-        return {stream: _gap(stream, by_stream[stream]) for stream in sorted(by_stream)}
+        return {stream: _build_gap(stream, by_stream[stream]) for stream in sorted(by_stream)}
 
     def _add_unmatched(self, stream: StreamId, sequence: int, event: event_pb2.Event) -> None:
-        held = self._state.streams.get(stream)
-        if held is None or sequence > held.applied or held.has_skipped(sequence):
+        stream_state = self._state.streams.get(stream)
+        if (
+            stream_state is None
+            or sequence > stream_state.applied
+            or stream_state.has_skipped(sequence)
+        ):
             return  # The write never took effect.
         if event.HasField("policy_revision"):
             return  # The same write is listed under its policy.
         writes = self._unmatched[stream.origin.controller, event.audit_stamp]
-        writes[stream.domain, event.subject] = _Write(
-            wall_ms_of(held.index.made_at(held.index.run_of(sequence), event.audit_stamp)),
+        writes[stream.domain, event.subject] = _AuditedWrite(
+            hlc_to_ms(
+                stream_state.index.made_at(stream_state.index.run_of(sequence), event.audit_stamp)
+            ),
             stream.domain,
             stream.origin,
             event.subject[:MAX_NAME_CHARS],
@@ -97,14 +105,14 @@ class AuditGapFinder:
         )
 
 
-def _events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
-    """Yields events with their sequence numbers. Skips damaged ones, which the hash chain reveals."""
+def _parse_events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
+    """Yields (sequence number, event) pairs. Skips corrupt events, which hash chain verification reports."""
     for sequence, raw in enumerate(run.events, run.first_sequence):
         with suppress(DecodeError):
             yield sequence, event_pb2.Event.FromString(raw)
 
 
-def _gap(stream: StreamId, writes: list[_Write]) -> audit_pb2.AuditGap:
+def _build_gap(stream: StreamId, writes: list[_AuditedWrite]) -> audit_pb2.AuditGap:
     controller, incarnation = stream.origin
     gap = audit_pb2.AuditGap(
         id=f"{controller}/{incarnation}", domain=stream.domain, write_count=len(writes)
@@ -112,6 +120,6 @@ def _gap(stream: StreamId, writes: list[_Write]) -> audit_pb2.AuditGap:
     gap.start_time.FromMilliseconds(min(writes).time_ms)
     gap.end_time.FromMilliseconds(max(writes).time_ms)
     for write in heapq.nsmallest(MAX_LISTED_WRITES, writes):
-        listed = gap.writes.add(subject=write.subject, principal=write.principal)
-        listed.time.FromMilliseconds(write.time_ms)
+        entry = gap.writes.add(subject=write.subject, principal=write.principal)
+        entry.time.FromMilliseconds(write.time_ms)
     return gap

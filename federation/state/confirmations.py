@@ -1,8 +1,8 @@
 """Tracks which unconfirmed writes the master-of-record has received.
 
-When the master-of-record cannot be reached, another controller may write in its place. The master-of-record later
-confirms these writes with the highest event number that it has received from the writer's stream. So it needs one event
-per stream after a reconnect, however many writes there were. A confirmation does not change the precedence of a write.
+When the master-of-record is unreachable, another controller may write autonomously. The master-of-record later confirms
+those writes by publishing the highest sequence number that it received from the writer's stream, so one event per
+stream confirms any number of writes. Confirmation does not change a write's precedence.
 """
 
 from __future__ import annotations
@@ -19,31 +19,39 @@ class Confirmations:
     def __init__(self) -> None:
         #: Last event of each stream that the master-of-record has confirmed.
         self.reached: dict[StreamId, int] = {}
-        #: stream -> keys of its unconfirmed writes, each with the number of the last one.
+        #: For each stream, the keys with unconfirmed writes and the sequence number of each key's latest write.
         self.waiting: dict[StreamId, dict[Key, int]] = {}
-        #: Number of changes to the two fields above.
+        #: Incremented on every change, so that checkpoints can skip unchanged data.
         self.changes = 0
 
     def is_confirmed(self, domain: str, write: Write) -> bool:
-        """Tells whether the master-of-record has confirmed a write that another controller made in its place."""
+        """Returns whether the master-of-record has confirmed an autonomous write."""
         stream = own_stream(domain, write.origin, write.aspect)
         return write.sequence <= self.reached.get(stream, 0)
 
     def record_unconfirmed(self, stream: StreamId, key: Key, write: Write) -> None:
-        """Records an unconfirmed write that took effect."""
+        """Tracks an applied autonomous write until it is confirmed."""
         if write.sequence > self.reached.get(stream, 0):
             self.waiting.setdefault(stream, {})[key] = write.sequence
             self.changes += 1
 
-    def record_confirmation(self, domain: str, fact: facts_pb2.Confirmation) -> list[Key]:
+    def record_confirmation(self, domain: str, confirmation: facts_pb2.Confirmation) -> list[Key]:
         """Applies a confirmation written in a domain. Returns the keys that are now confirmed."""
-        if fact.lane not in LANES:
+        if confirmation.lane not in LANES:
             return []
-        stream = StreamId(domain, Origin(fact.controller, fact.incarnation), Lane(fact.lane))
-        self.reached[stream] = max(fact.sequence, self.reached.get(stream, 0))
+        stream = StreamId(
+            domain,
+            Origin(confirmation.controller, confirmation.incarnation),
+            Lane(confirmation.lane),
+        )
+        self.reached[stream] = max(confirmation.sequence, self.reached.get(stream, 0))
         self.changes += 1
-        waiting = self.waiting.pop(stream, {})
-        left = {key: number for key, number in waiting.items() if number > fact.sequence}
-        if left:
-            self.waiting[stream] = left
-        return [key for key in waiting if key not in left]
+        unconfirmed = self.waiting.pop(stream, {})
+        remaining = {
+            key: sequence
+            for key, sequence in unconfirmed.items()
+            if sequence > confirmation.sequence
+        }
+        if remaining:
+            self.waiting[stream] = remaining
+        return [key for key in unconfirmed if key not in remaining]

@@ -1,12 +1,11 @@
-"""Tracks which conflicts must be recorded and which are recorded, so that no losing value disappears without a record.
+"""Tracks conflicts until they are recorded, so that no losing value disappears without a trace.
 
-There are two ways in which a conflict must be recorded. Either concurrent values are held here side by side. Or an
-event arrives that resolved concurrent values which were never held here together. In the second case the record waits
-until all its values have arrived. A value that was here and was replaced does not arrive again; the record lists it
-without its content.
+A conflict is detected in one of two ways: a key has concurrent values, or an incoming event resolves concurrent values
+that this controller never had at the same time. In the second case, recording waits until all the values have arrived.
+A value that was already received and superseded will not arrive again, so the record lists it without its content.
 
-A record covers every conflict whose values are all listed in it. This is necessary because, of three concurrent values,
-other controllers may first have seen any two.
+A record also covers any conflict between a subset of its values. This matters because, of three concurrent values,
+another controller may have seen any two first.
 """
 
 from __future__ import annotations
@@ -15,156 +14,168 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from federation.events.aspects import CONFLICT
-from federation.events.codec import Write, aspect_named
+from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import (
     Precedence,
     Rank,
     Siblings,
     Weight,
-    conflict_id_of,
-    weight_of,
-    why_wins,
+    compute_conflict_id,
+    find_win_reason,
+    write_weight,
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2
 
-#: Largest total size of the values in one record. With names and terms the record stays well below the largest event.
+#: Maximum total size of the values in a conflict record. It keeps the record well below the event size limit.
 MAX_RECORDED_VALUES_BYTES = 192 * 1024
 
 
 @dataclass(slots=True)
-class DueConflict:
-    """A conflict without a known record."""
+class UnrecordedConflict:
+    """A conflict that has not been recorded yet."""
 
     key: Key
     conflict_id: str
     dots: tuple[Dot, ...]
     siblings: dict[Dot, Write] = field(default_factory=dict)
-    #: Values that were replaced here before a concurrent value was known.
+    #: Values that were superseded locally before the conflict was detected, so their content is unavailable.
     gone: set[Dot] = field(default_factory=set)
 
     @property
     def complete(self) -> bool:
-        """Tells whether every value has arrived, or is known not to arrive any more."""
+        """Whether every conflicting value has either arrived or is known to be unavailable."""
         return len(self.siblings) + len(self.gone - self.siblings.keys()) == len(self.dots)
 
 
 class ConflictLedger:
-    """Recorded conflicts and conflicts still to be recorded, by id."""
+    """The recorded and unrecorded conflicts, by conflict ID."""
 
     def __init__(self) -> None:
-        self.due: dict[str, DueConflict] = {}
-        #: conflict id -> the write of its record, newest last.
+        self.due: dict[str, UnrecordedConflict] = {}
+        #: The conflicting key and the record's event, by conflict ID, oldest first.
         self.recorded: dict[str, tuple[Key, Write]] = {}
-        #: Keys that have conflicting values now -> conflict id.
+        #: The conflict ID of each key that currently has conflicting values.
         self.open_keys: dict[Key, str] = {}
-        #: Number of records that ever took effect.
+        #: Total number of conflict records applied.
         self.records_seen = 0
         self._awaited: dict[tuple[Key, Dot], set[str]] = {}
         self._due_of_key: dict[Key, set[str]] = {}
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
     def record_concurrent(self, key: Key, concurrent: Siblings) -> None:
-        """Handles the conflicting values of a key after a merge. Empty if there is no conflict any more."""
+        """Updates a key's conflict after a merge. An empty `concurrent` means that there is no longer a conflict."""
         if not concurrent:
             self.open_keys.pop(key, None)
             return
-        by_dot = {r.dot: r for r in concurrent}
-        conflict_id = conflict_id_of(key, tuple(by_dot))
+        by_dot = {write.dot: write for write in concurrent}
+        conflict_id = compute_conflict_id(key, tuple(by_dot))
         self.open_keys[key] = conflict_id
-        due = self._due(key, conflict_id, tuple(by_dot))
-        if due is not None:
-            due.siblings.update(by_dot)
+        conflict = self._due(key, conflict_id, tuple(by_dot))
+        if conflict is not None:
+            conflict.siblings.update(by_dot)
 
     def record_resolution(
         self, key: Key, write: Write, siblings: Siblings, was_applied: Callable[[Key, Dot], bool]
     ) -> None:
-        """Handles an event that lists the values it resolved.
+        """Tracks the conflict that `write` resolves, so that it is recorded even if it was never observed locally.
 
-        `siblings` are the values held here before it. `was_applied` tells whether an event ever took effect here.
+        `siblings` are the key's values before the write. `was_applied` returns whether an event was ever applied
+        locally.
         """
-        conflict_id = conflict_id_of(key, write.resolves)
+        conflict_id = compute_conflict_id(key, write.resolves)
         if conflict_id in self.due:
             return
-        due = self._due(key, conflict_id, write.resolves)
-        if due is None:
+        conflict = self._due(key, conflict_id, write.resolves)
+        if conflict is None:
             return
         for sibling in siblings:
             if sibling.dot in write.resolves:
-                due.siblings[sibling.dot] = sibling
-        for dot in due.dots:
-            if dot in due.siblings:
+                conflict.siblings[sibling.dot] = sibling
+        for dot in conflict.dots:
+            if dot in conflict.siblings:
                 continue
             if was_applied(key, dot):
-                due.gone.add(dot)
+                conflict.gone.add(dot)
             else:
                 self._awaited.setdefault((key, dot), set()).add(conflict_id)
 
     def record_superseded(self, key: Key, write: Write) -> None:
-        """Handles an event that an event held here had already seen. A record may wait for its value."""
+        """Passes a write that was superseded on arrival to any unrecorded conflicts that are waiting for it."""
         for conflict_id in self._awaited.pop((key, write.dot), ()):
             if conflict_id in self.due:
                 self.due[conflict_id].siblings[write.dot] = write
 
     def take_record(self, write: Write) -> None:
-        """Like `add_record`, for the event of a conflict record."""
+        """Decodes a conflict record event and passes it to `add_record`."""
         record = write.body_as(CONFLICT)
-        key = Key(record.domain, record.subject, aspect_named(record.aspect))
+        key = Key(record.domain, record.subject, aspect_by_name(record.aspect))
         dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
         self.add_record(record.conflict_id, key, write, dots)
 
     def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
-        """Handles a conflict record that took effect and lists these values."""
+        """Adds an applied conflict record, and removes the unrecorded conflicts that it covers.
+
+        Args:
+            conflict_id: The ID of the recorded conflict.
+            key: The key that had conflicting values.
+            write: The event that contains the record.
+            dots: The conflicting writes that the record lists.
+        """
         self.recorded.pop(conflict_id, None)
         self.recorded[conflict_id] = (key, write)
         self.records_seen += 1
-        listed = frozenset(dots)
-        self._recorded_dots.setdefault(key, []).append(listed)
-        for due_id in list(self._due_of_key.get(key, ())):
-            if due_id == conflict_id or listed.issuperset(self.due[due_id].dots):
-                self._settle(self.due[due_id])
+        recorded_dots = frozenset(dots)
+        self._recorded_dots.setdefault(key, []).append(recorded_dots)
+        for unrecorded_id in list(self._due_of_key.get(key, ())):
+            if unrecorded_id == conflict_id or recorded_dots.issuperset(
+                self.due[unrecorded_id].dots
+            ):
+                self._settle(self.due[unrecorded_id])
 
-    def restore_due(self, due: DueConflict) -> None:
-        """Restores a conflict that still had to be recorded when the ledger was stored."""
-        self.due[due.conflict_id] = due
-        self._due_of_key.setdefault(due.key, set()).add(due.conflict_id)
-        for dot in due.dots:
-            if dot not in due.siblings and dot not in due.gone:
-                self._awaited.setdefault((due.key, dot), set()).add(due.conflict_id)
+    def restore_due(self, conflict: UnrecordedConflict) -> None:
+        """Restores an unrecorded conflict from a checkpoint."""
+        self.due[conflict.conflict_id] = conflict
+        self._due_of_key.setdefault(conflict.key, set()).add(conflict.conflict_id)
+        for dot in conflict.dots:
+            if dot not in conflict.siblings and dot not in conflict.gone:
+                self._awaited.setdefault((conflict.key, dot), set()).add(conflict.conflict_id)
 
-    def _due(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> DueConflict | None:
-        """Returns the unrecorded conflict of these values, or None if a record covers them already."""
+    def _due(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> UnrecordedConflict | None:
+        """Gets or creates the unrecorded conflict between `dots`. Returns None if a record already covers them."""
         if conflict_id in self.recorded or any(
-            listed.issuperset(dots) for listed in self._recorded_dots.get(key, ())
+            recorded_dots.issuperset(dots) for recorded_dots in self._recorded_dots.get(key, ())
         ):
             return None
-        due = self.due.get(conflict_id)
-        if due is None:
-            due = self.due[conflict_id] = DueConflict(key, conflict_id, tuple(sorted(dots)))
+        conflict = self.due.get(conflict_id)
+        if conflict is None:
+            conflict = self.due[conflict_id] = UnrecordedConflict(
+                key, conflict_id, tuple(sorted(dots))
+            )
             self._due_of_key.setdefault(key, set()).add(conflict_id)
-        return due
+        return conflict
 
-    def _settle(self, due: DueConflict) -> None:
-        del self.due[due.conflict_id]
-        of_key = self._due_of_key[due.key]
-        of_key.discard(due.conflict_id)
-        if not of_key:
-            del self._due_of_key[due.key]
-        for dot in due.dots:
-            waiting = self._awaited.get((due.key, dot))
-            if waiting is not None:
-                waiting.discard(due.conflict_id)
-                if not waiting:
-                    del self._awaited[(due.key, dot)]
+    def _settle(self, conflict: UnrecordedConflict) -> None:
+        del self.due[conflict.conflict_id]
+        key_conflict_ids = self._due_of_key[conflict.key]
+        key_conflict_ids.discard(conflict.conflict_id)
+        if not key_conflict_ids:
+            del self._due_of_key[conflict.key]
+        for dot in conflict.dots:
+            waiting_ids = self._awaited.get((conflict.key, dot))
+            if waiting_ids is not None:
+                waiting_ids.discard(conflict.conflict_id)
+                if not waiting_ids:
+                    del self._awaited[(conflict.key, dot)]
 
-    def records_due(self) -> list[DueConflict]:
-        """Returns the unrecorded conflicts whose values are complete."""
-        return [due for due in self.due.values() if due.complete]
+    def records_due(self) -> list[UnrecordedConflict]:
+        """Returns the unrecorded conflicts that are no longer waiting for values."""
+        return [conflict for conflict in self.due.values() if conflict.complete]
 
 
 def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
-    """Returns concurrent writes as a record lists them, winner first."""
+    """Converts concurrent writes to conflict record entries, winner first."""
     ranked = sorted(((rank(key, write), write) for write in writes), reverse=True)
     return [
         facts_pb2.RecordedValue(
@@ -178,54 +189,55 @@ def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts
             unconfirmed=write.unconfirmed,
             weight=precedence.weight,
             event=write.raw,
-            winner=place == 0,
+            winner=index == 0,
         )
-        for place, (precedence, write) in enumerate(ranked)
+        for index, (precedence, write) in enumerate(ranked)
     ]
 
 
-def win_reason_of(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
-    """Returns why the first value of a record wins against the second. UNSPECIFIED if that is listed without a rank."""
+def recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
+    """Returns why a record's first value beat the second, or UNSPECIFIED if the second has no ranking data."""
     if len(values) < 2 or not values[1].effective_stamp:
         return conflict_pb2.WIN_REASON_UNSPECIFIED
-    return why_wins(_precedence(values[0]), _precedence(values[1]))
+    return find_win_reason(_precedence(values[0]), _precedence(values[1]))
 
 
 def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
-    weight = weight_of(unconfirmed=value.unconfirmed, last_write_wins=False)
+    weight = write_weight(unconfirmed=value.unconfirmed, last_write_wins=False)
     if value.HasField("weight"):
         weight = Weight(min(value.weight, Weight.FIRST))
     return Precedence(tuple(value.term), weight, value.effective_stamp)
 
 
-def conflict_record(due: DueConflict, rank: Rank, *, resolved: bool) -> facts_pb2.ConflictRecord:
-    """Returns the record of a complete conflict, winner first.
+def build_conflict_record(
+    conflict: UnrecordedConflict, rank: Rank, *, resolved: bool
+) -> facts_pb2.ConflictRecord:
+    """Builds the record for a conflict, listing the winner first.
 
-    `resolved` says that its values no longer conflict.
-
-    If the values together exceed `MAX_RECORDED_VALUES_BYTES`, some are left out: the winner's first, then the largest.
-    They can still be found in their streams by controller, incarnation and event number.
+    `resolved` indicates that the conflict has already been resolved. If the values exceed `MAX_RECORDED_VALUES_BYTES`,
+    content is omitted: first the winner's, then the largest. Omitted content can still be found in the log by
+    controller, incarnation and sequence number.
     """
-    key = due.key
+    key = conflict.key
     record = facts_pb2.ConflictRecord(
-        conflict_id=due.conflict_id,
+        conflict_id=conflict.conflict_id,
         domain=key.domain,
         subject=key.subject,
         aspect=key.aspect,
-        siblings=conflict_values(key, due.siblings.values(), rank),
+        siblings=conflict_values(key, conflict.siblings.values(), rank),
         resolved_when_recorded=resolved,
     )
-    for dot in due.dots:
-        if dot not in due.siblings:
+    for dot in conflict.dots:
+        if dot not in conflict.siblings:
             record.siblings.add(
                 controller=dot.origin.controller,
                 incarnation=dot.origin.incarnation,
                 sequence=dot.sequence,
             )
-    excess = sum(len(s.event) for s in record.siblings) - MAX_RECORDED_VALUES_BYTES
+    excess_bytes = sum(len(s.event) for s in record.siblings) - MAX_RECORDED_VALUES_BYTES
     for sibling in sorted(record.siblings, key=lambda s: (not s.winner, -len(s.event))):
-        if excess <= 0:
+        if excess_bytes <= 0:
             break
-        excess -= len(sibling.event)
+        excess_bytes -= len(sibling.event)
         sibling.ClearField("event")
     return record

@@ -1,10 +1,10 @@
-"""Data that a domain keeps (`DomainSpec.restricted_data`): controllers outside the domain do not get it.
+"""Data residency: a domain can prevent data from leaving its subtree (`DomainSpec.restricted_data`).
 
-Blobs and payloads are fetched by their hash, so they are refused one by one. Observations are events, and streams of
-events are signed as a whole, so the telemetry lane of the domain stays as a whole.
+Blobs and payloads are fetched by hash, so each request is checked individually. Observations are events in hash-chained
+streams that cannot be filtered, so restricting them withholds the domain's entire telemetry lane.
 
-Each controller holds to the policies that it knows. The description of a domain is in its control lane, which arrives
-before its observations.
+Each controller enforces the policies that it has received. A domain's spec is in the control lane, which replicates
+ahead of the domain's observations.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import data_policy_pb2
 
 BLOBS: Final = data_policy_pb2.DATA_KIND_BLOBS
@@ -22,18 +22,19 @@ PAYLOADS: Final = data_policy_pb2.DATA_KIND_PAYLOADS
 
 
 def restricting_domain(
-    state: State, kind: data_policy_pb2.DataKind, domain: str, reader: str
+    state: FederationState, kind: data_policy_pb2.DataKind, domain: str, reader: str
 ) -> str:
-    """Returns the domain that keeps data of `domain` from the domain `reader`, or an empty string.
+    """Returns the domain whose policy withholds `domain`'s data from the domain `reader`, or an empty string.
 
-    This is `domain` itself or one above it. Of several, it is the highest. Who keeps observations keeps their blobs.
+    The result is `domain` or an ancestor, and the highest one if several apply. Restricting observations also restricts
+    blobs.
     """
     table = state.authority
-    for at in table.path_of(domain) or (domain,):
-        if table.is_within(reader, at):
+    for ancestor in table.path_of(domain) or (domain,):
+        if table.is_within(reader, ancestor):
             continue
-        spec = state.winner(Key(at, f"domains/{at}", DOMAIN_SPEC))
-        kept = spec.body().restricted_data if spec is not None else ()
-        if kind in kept or (kind == BLOBS and OBSERVATIONS in kept):
-            return at
+        spec = state.winner(Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC))
+        restricted_kinds = spec.body().restricted_data if spec is not None else ()
+        if kind in restricted_kinds or (kind == BLOBS and OBSERVATIONS in restricted_kinds):
+            return ancestor
     return ""

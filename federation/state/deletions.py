@@ -1,10 +1,10 @@
-"""Finds the changes that were lost to a concurrent deletion.
+"""Detects updates that were lost to a concurrent deletion.
 
-Whether a subject exists and what its values are have different keys. So a deletion and a concurrent change do not
-replace each other: both take effect, and the change is lost without a message.
+A subject's existence and its values are stored under different keys. A deletion therefore does not conflict with a
+concurrent update: both are applied, and the update would be silently lost.
 
-A deletion therefore names the values that its writer had seen. Every controller notes the subjects with another value
-(`State.lost_changes`). `federation.writes.lost_changes` makes each of them a conflict.
+To prevent this, a deletion lists the values that its writer had seen. Every controller tracks the deleted subjects that
+have other values (`FederationState.lost_changes`), and `federation.writes.lost_changes` turns them into conflicts.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from federation.events.aspects import DECLARED, EXISTENCE
-from federation.events.causality import Context, covers, join
+from federation.events.causality import CausalContext, covers, join
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import Siblings
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
-#: Values that are lost with their subject: all that can conflict, except the facts that say whether and where it is.
-#: All values of one subject must be in one lane, because a deletion names one number per writer.
-VALUES = tuple(
+#: Aspects whose updates can be lost to a deletion: all that can conflict, except existence and placement. For any one
+#: subject they must be in the same lane, because a deletion records one sequence number per writer.
+VALUE_ASPECTS = tuple(
     sorted(
         aspect
         for aspect in DECLARED
@@ -30,40 +30,44 @@ VALUES = tuple(
 )
 
 
-#: Values that controllers also write by themselves, from a node's reports. Such a write is nobody's change, and must
-#: not bring a deleted node back.
-_ALSO_AUTOMATIC = frozenset(
+#: Aspects that controllers also write automatically from node reports. An automatic write is not a user's update, and
+#: must not resurrect a deleted node.
+_AUTOMATIC_ASPECTS = frozenset(
     aspect
     for aspect in DECLARED
     if aspect.options.deletion == aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS
 )
 
 
-def seen_values(siblings: Callable[[Key], Siblings], domain: str, subject: str) -> Context:
-    """Returns which writes of a subject's values a deletion has seen. `siblings` looks up the values of a key."""
-    writes = (write for aspect in VALUES for write in siblings(Key(domain, subject, aspect)))
+def deletion_context(
+    siblings: Callable[[Key], Siblings], domain: str, subject: str
+) -> CausalContext:
+    """Returns the causal context of all of a subject's values, for a deletion. `siblings` looks up a key's values."""
+    writes = (write for aspect in VALUE_ASPECTS for write in siblings(Key(domain, subject, aspect)))
     return join((write.context, write.dot) for write in writes)
 
 
-def lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
-    """Returns the values of a subject that were lost, because no deletion of the subject had seen them."""
+def find_lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
+    """Returns the values of a deleted subject that none of its deletions had seen."""
     deletions = aspects.get(EXISTENCE, ())
     if not deletions or any(write.body_as(EXISTENCE).exists for write in deletions):
         return []
-    seen = [_deleted_by(write.event()) for write in deletions]
+    deletion_contexts = [_decode_deletion_context(write.event()) for write in deletions]
     return [
         write
-        for aspect in VALUES
+        for aspect in VALUE_ASPECTS
         for write in aspects.get(aspect, ())
-        if not (_is_automatic(write) or any(covers(context, write.dot) for context in seen))
+        if not (
+            _is_automatic(write) or any(covers(context, write.dot) for context in deletion_contexts)
+        )
     ]
 
 
 def _is_automatic(write: Write) -> bool:
-    return write.aspect in _ALSO_AUTOMATIC and write.principal.startswith("controller:")
+    return write.aspect in _AUTOMATIC_ASPECTS and write.principal.startswith("controller:")
 
 
-def _deleted_by(deletion: event_pb2.Event) -> Context:
+def _decode_deletion_context(deletion: event_pb2.Event) -> CausalContext:
     return tuple(
         Dot(Origin(dot.controller, dot.incarnation), dot.sequence) for dot in deletion.deletes
     )

@@ -1,11 +1,11 @@
-"""Tells of events that a log dropped in a repair, and that have not come back.
+"""Tracks other controllers' events that were dropped by a fork repair and have not been recovered.
 
-A truncation also drops events of other controllers (see `federation.rules.truncation`). Their writer appends them
-again, if it still holds them. After a second restore of its log it may not. Then they are lost, although they were
-durable here.
+A truncation can drop events written by another controller (see `federation.rules.truncation`). The writer normally
+reappends them. If its log was restored a second time, however, it may no longer have them, and the events are lost even
+though they were once durable on this controller.
 
-A controller cannot know which case it is in. So it records what it dropped, and corrects the record as the events
-come back.
+This controller cannot distinguish the two cases, so it publishes a record of the dropped events and updates the record
+as they are recovered.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from federation.events.aspects import KEY_SUCCESSION
-from federation.events.codec import Write, aspect_named
+from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 
-#: Largest number of dropped events that are remembered per domain, the newest ones. They take about 4 MB.
-MAX_REMEMBERED = 10_000
+#: Maximum number of dropped events tracked per domain (about 4 MB). The oldest are evicted first.
+MAX_TRACKED_EVENTS = 10_000
 
-#: Largest number of events that one record names, so that it fits into an audit entry that people read.
-MAX_NAMED = 20
+#: Maximum number of events listed in one record, which keeps its audit entry readable.
+MAX_LISTED_EVENTS = 20
 
 
-class EventName(NamedTuple):
-    """What stays the same when an event is appended again under another number."""
+class EventIdentity(NamedTuple):
+    """The fields that still identify an event after it is reappended with a new sequence number."""
 
     controller: str
     stamp: int
@@ -36,68 +36,72 @@ class EventName(NamedTuple):
     principal: str
 
 
-def _name_of(write: Write) -> EventName:
-    return EventName(
+def _event_identity(write: Write) -> EventIdentity:
+    return EventIdentity(
         write.origin.controller, write.stamp, write.subject, write.aspect, write.principal
     )
 
 
 class DroppedEvents:
-    """The events of other controllers that a log dropped, and that have not come back."""
+    """Other controllers' events that were dropped from this log and have not been recovered."""
 
     def __init__(self) -> None:
-        #: domain -> its events, in the order in which they were dropped. A domain stays when all its events are back.
-        self.missing: dict[str, dict[EventName, None]] = {}
-        #: Number of changes, so that a checkpoint sees whether there are new ones.
+        #: The missing events of each domain, in the order dropped. A domain's entry remains when it becomes empty.
+        self.missing: dict[str, dict[EventIdentity, None]] = {}
+        #: Incremented on every change, so that checkpoints can skip unchanged data.
         self.changes = 0
 
     def add(self, domain: str, writes: Iterable[Write | None]) -> None:
-        """Remembers events that a truncation drops."""
+        """Starts tracking events that a truncation has dropped."""
         missing = self.missing.setdefault(domain, {})
         for write in filter(None, writes):
             if write.aspect == KEY_SUCCESSION:
-                continue  # Its writer restates it if necessary, as a new event.
-            missing[_name_of(write)] = None
-            if len(missing) > MAX_REMEMBERED:
+                continue  # Never reappended. The writer restates it as a new event if needed.
+            missing[_event_identity(write)] = None
+            if len(missing) > MAX_TRACKED_EVENTS:
                 del missing[next(iter(missing))]
         self.changes += 1
 
     def record_applied(self, domain: str, writes: Iterable[Write | None]) -> None:
-        """Forgets the dropped events that are among these new ones."""
+        """Stops tracking any dropped events that have reappeared in `writes`."""
         missing = self.missing.get(domain)
         if missing:
-            for name in missing.keys() & map(_name_of, filter(None, writes)):
-                del missing[name]
+            for identity in missing.keys() & map(_event_identity, filter(None, writes)):
+                del missing[identity]
                 self.changes += 1
 
     def record(self, domain: str) -> facts_pb2.DroppedEvents:
-        """Returns the record of a domain. It names up to `MAX_NAMED` events: declared values first, then new ones."""
+        """Builds a domain's record, listing up to `MAX_LISTED_EVENTS`: desired-state writes first, then the newest."""
         missing = self.missing[domain]
-        listed = heapq.nlargest(
-            MAX_NAMED, missing, key=lambda each: (each.aspect.contested, each.stamp)
+        listed_events = heapq.nlargest(
+            MAX_LISTED_EVENTS, missing, key=lambda event: (event.aspect.contested, event.stamp)
         )
-        return _record(domain, len(missing), listed)
+        return _to_message(domain, len(missing), listed_events)
 
     def stored(self) -> bytes:
-        """Returns all missing events, for a checkpoint."""
-        domains = [_record(domain, len(names), names) for domain, names in self.missing.items()]
+        """Serializes all missing events for a checkpoint."""
+        domains = [
+            _to_message(domain, len(events), events) for domain, events in self.missing.items()
+        ]
         return snapshot_pb2.AllDroppedEvents(domains=domains).SerializeToString()
 
     def restore(self, stored: snapshot_pb2.AllDroppedEvents) -> None:
-        """Reverses `stored`."""
+        """Restores the missing events from a checkpoint."""
         for record in stored.domains:
             self.missing[record.domain] = dict.fromkeys(
-                EventName(
-                    each.controller,
-                    each.stamp,
-                    each.subject,
-                    aspect_named(each.aspect),
-                    each.principal,
+                EventIdentity(
+                    event.controller,
+                    event.stamp,
+                    event.subject,
+                    aspect_by_name(event.aspect),
+                    event.principal,
                 )
-                for each in record.events
+                for event in record.events
             )
 
 
-def _record(domain: str, count: int, listed: Iterable[EventName]) -> facts_pb2.DroppedEvents:
-    events = [facts_pb2.DroppedEvent(**name._asdict()) for name in listed]
+def _to_message(
+    domain: str, count: int, identities: Iterable[EventIdentity]
+) -> facts_pb2.DroppedEvents:
+    events = [facts_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
     return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)

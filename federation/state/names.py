@@ -1,74 +1,82 @@
-"""The facts that say who owns an id that two subtrees have given.
+"""Queries the records that resolve ID collisions between subtrees.
 
-Siblings do not know each other's ids, and creating does not wait for the root. So ids clash. The controller that finds
-a clash records it as a `NameCollision` on the side that lost. The fact does not say where the owner is. It counts by its
-existence, so no later write takes it back.
+Sibling domains cannot see each other's IDs, and creating a resource does not wait for the root, so IDs can collide. The
+controller that detects a collision writes a `NameCollision` record on the losing side. The record does not reveal where
+the winner is. Only its existence matters, so no later write can undo it.
 
-A domain that lost its id, or the id of its controller, is *declined* on one link: its streams do not travel there. The
-fact is in the domain of the link's child. Only the two ends of the link and the controllers above can write there.
+A domain that loses its own ID or its controller's ID is *declined* on one sync link, and its streams are not replicated
+over that link. The record is stored in the link's child domain, where only the two ends of the link and their upstream
+controllers can write.
 
-`federation.sync.name_claims` finds the clashes of domains and controllers, and `federation.writes.node_chains` those of
-nodes.
+`federation.sync.name_claims` detects domain and controller collisions, and `federation.writes.node_chains` detects node
+collisions.
 """
 
 from __future__ import annotations
 
 from federation.events.aspects import NAME_COLLISION
 from federation.events.identifiers import Key, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
-#: The kind of the facts' subjects: "names/domains/{id}" and "names/nodes/{id}".
+#: The collection of collision records, whose subjects are "names/domains/{id}" and "names/nodes/{id}".
 COLLECTION = "names"
 
 
-def clash_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
-    """Returns the key of the fact, in a domain, that "domains/{id}" or "nodes/{id}" has lost its id."""
+def collision_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
+    """Returns the key of the collision record for `subject`, which is "domains/{id}" or "nodes/{id}"."""
     return Key(domain, f"{COLLECTION}/{subject}", NAME_COLLISION)
 
 
-def lost_in(state: State, subject: str) -> tuple[str, ...]:
-    """Returns the domains with a fact that "domains/{id}" or "nodes/{id}" has lost its id."""
+def domains_with_collision(state: FederationState, subject: str) -> tuple[str, ...]:
+    """Returns the domains that have a collision record for `subject`, which is "domains/{id}" or "nodes/{id}"."""
     return state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
 
 
-def reaches(state: State, controller: str, domain: str) -> bool:
-    """Tells whether a controller has a key for a domain: it serves the domain, or one above it."""
+def has_domain_in_scope(state: FederationState, controller: str, domain: str) -> bool:
+    """Returns whether `controller` was granted a key for `domain` or one of its ancestors."""
     is_within = state.authority.is_within
-    return any(is_within(domain, served) for served in state.keys.domains_of(controller))
+    return any(
+        is_within(domain, granted_domain) for granted_domain in state.keys.domains_of(controller)
+    )
 
 
-def is_declined(state: State, link: str, domain: str) -> bool:
-    """Tells whether a domain, or one above it, is declined on the link between the domain `link` and its parent."""
+def is_declined(state: FederationState, link: str, domain: str) -> bool:
+    """Returns whether `domain` or an ancestor is declined on the link between the domain `link` and its parent."""
     if (link, COLLECTION) not in state.table.subjects:
         return False
     path_of = state.authority.path_of
-    needed = path_of(link) or (link,)
+    link_path = path_of(link) or (link,)
     return any(
-        at not in needed and link in lost_in(state, f"domains/{at}")
-        for at in path_of(domain) or (domain,)
+        ancestor not in link_path and link in domains_with_collision(state, f"domains/{ancestor}")
+        for ancestor in path_of(domain) or (domain,)
     )
 
 
-def means_other_domain(state: State, writer: str, domain: str) -> bool:
-    """Tells whether a controller means another domain by this id than this one does: a declined link is between."""
+def refers_to_other_domain(state: FederationState, writer: str, domain: str) -> bool:
+    """Returns whether the ID `domain` refers to different domains on `writer` and on this controller.
+
+    This is the case if the domain is declined on a link between the two controllers.
+    """
     is_within = state.authority.is_within
 
-    def is_below(controller: str, link: str) -> bool:
-        return any(is_within(served, link) for served in state.keys.domains_of(controller))
+    def is_downstream(controller: str, link: str) -> bool:
+        return any(
+            is_within(granted_domain, link) for granted_domain in state.keys.domains_of(controller)
+        )
 
     return any(
-        is_below(writer, link)
-        and not is_below(state.controller, link)
+        is_downstream(writer, link)
+        and not is_downstream(state.controller, link)
         and is_declined(state, link, domain)
-        for link in lost_in(state, f"domains/{domain}")
+        for link in domains_with_collision(state, f"domains/{domain}")
     )
 
 
-def is_stranded(state: State, stream: StreamId) -> bool:
-    """Tells whether a stream of a declined domain was stored here before the clash was known. It has no effect."""
+def is_stranded(state: FederationState, stream: StreamId) -> bool:
+    """Returns whether this is an unapplied stream of a declined domain, stored before the collision was detected."""
     return (
         stream in state.blocked
         and not state.streams[stream].applied
-        and means_other_domain(state, stream.origin.controller, stream.domain)
+        and refers_to_other_domain(state, stream.origin.controller, stream.domain)
     )

@@ -1,8 +1,8 @@
-"""Merges the plain writes of a run in one pass. Nearly all events of a backlog are plain.
+"""The fast path for merging a run of events, which handles nearly all events in a backlog.
 
-A write is plain if it only replaces the one value of its key, under the term in force. No decision depends on it, and
-it has no part in a conflict. All other writes take the full path: `federation.state.progress` checks them, and `State`
-merges them one by one. Both paths give the same state.
+A write is *plain* if it simply sets the only value of its key in the current authority term, is not involved in a
+conflict, and does not affect replication itself. All other writes take the slow path, where `federation.state.progress`
+checks them and `FederationState` merges them individually. Both paths produce the same state.
 """
 
 from __future__ import annotations
@@ -17,41 +17,46 @@ from federation.events.identifiers import StreamId, as_key
 from federation.events.merge import Siblings, merge
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
-from federation.rules.validity import Validity
-from federation.state.applied import TRANSITION_ASPECTS, Applied, AuditItem, as_audit_item
-from federation.state.requests import RememberedRequests
-from federation.state.table import Table
+from federation.rules.validity import ValidityChecker
+from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
+from federation.state.requests import IdempotencyCache
+from federation.state.table import SubjectTable
 
-#: Aspects whose writes are never plain, because the core itself acts on them.
+#: Aspects that the replication core itself interprets, and that always take the slow path.
 CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasField("core"))
 
 
 class MergeTarget(Protocol):
-    """The parts of `State` that plain writes read or change."""
+    """The parts of `FederationState` that the fast path uses."""
 
-    table: Table
+    table: SubjectTable
     streams: dict[StreamId, StreamState]
     authority: AuthorityTable
-    validity: Validity
-    requests: RememberedRequests
+    validity: ValidityChecker
+    requests: IdempotencyCache
     audits: deque[AuditItem]
     audits_seen: int
 
 
 def merge_plain(
-    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: Applied
+    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
 ) -> Iterator[Write]:
-    """Merges the plain ones of a stream's next writes, and yields the others, all in the order of the stream.
+    """Merges the writes that qualify for the fast path, and yields the rest, in stream order.
 
-    The caller must merge a yielded write before it asks for the next one. A key that several plain writes in a row
-    change is reported once.
+    The caller must merge each yielded write before resuming the generator.
+
+    Args:
+        state: The state to update.
+        stream: The stream that the writes belong to.
+        writes: The stream's next unapplied writes.
+        applied: Collects the changes. Consecutive fast-path writes to one key are reported once.
     """
     if state.validity.truncations:
         yield from writes
         return
     domain, origin, _ = stream
-    term, earlier = state.authority.term_of(domain), state.streams[stream].applied
-    aspects_of, changed = state.table.aspects_to_change, applied.keys
+    term, last_applied = state.authority.term_of(domain), state.streams[stream].applied
+    get_aspects, changed_keys = state.table.aspects_to_change, applied.keys
     values: Siblings
     for write in writes:
         _, sequence, _, subject, aspect, _, seen_term, request, _, unconfirmed, resolves, raw, _ = (
@@ -67,7 +72,7 @@ def merge_plain(
             state.audits_seen += 1
             applied.audits.append(item)
             continue
-        aspects = aspects_of(domain, subject)
+        aspects = get_aspects(domain, subject)
         previous = aspects.get(aspect)
         if previous is None:
             values, is_reported = (write,), False
@@ -76,16 +81,16 @@ def merge_plain(
             if values is previous or len(values) + len(previous) > 2:
                 yield write
                 continue
-            is_reported = previous[0].sequence > earlier and previous[0].origin == origin
+            is_reported = previous[0].sequence > last_applied and previous[0].origin == origin
         if aspect.contested:
-            # Another controller may have deleted the subject meanwhile (see `federation.state.deletions`).
+            # Another controller may have deleted the subject concurrently (see `federation.state.deletions`).
             existence = aspects.get(EXISTENCE)
             if existence and (len(existence) > 1 or existence[0].origin != origin):
                 yield write
                 continue
         aspects[aspect] = values
         if not is_reported:
-            changed.append(as_key((domain, subject, aspect)))
+            changed_keys.append(as_key((domain, subject, aspect)))
         if aspect in TRANSITION_ASPECTS:
             applied.transitions.append((as_key((domain, subject, aspect)), write))
         if request:

@@ -1,7 +1,4 @@
-"""Applies received runs in the order of their stream, as far as they may take effect.
-
-It also tracks the streams that wait for facts that are not known yet.
-"""
+"""Applies received runs in stream order, and tracks the streams that are blocked on missing control records."""
 
 from __future__ import annotations
 
@@ -11,42 +8,49 @@ from typing import NamedTuple
 
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, check_event, check_run, restating_key
+from federation.rules.acceptance import PENDING_REASONS, check_event, check_run, find_anchor_key
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
-from federation.rules.validity import FINAL_REASONS, Validity
-from federation.state.applied import Applied
+from federation.rules.validity import FINAL_REASONS, ValidityChecker
+from federation.state.applied import AppliedCommit
 
 
-class Merges(NamedTuple):
-    """The two ways to merge events of a stream. Both record what they changed."""
+class MergeFunctions(NamedTuple):
+    """The fast and slow merge functions. Both report their changes in the `AppliedCommit`."""
 
-    #: Merges the plain ones of some events, and yields the others (see `federation.state.plain_writes`).
-    plain: Callable[[StreamId, Iterable[Write], Applied], Iterator[Write]]
-    #: Merges any one event.
-    single: Callable[[StreamId, Write, Applied], None]
+    #: Merges the writes that qualify for the fast path, and yields the rest (see `federation.state.plain_writes`).
+    plain: Callable[[StreamId, Iterable[Write], AppliedCommit], Iterator[Write]]
+    #: Merges a single write of any kind.
+    single: Callable[[StreamId, Write, AppliedCommit], None]
 
 
 @dataclass(slots=True)
-class Progress:
-    """Brings runs into effect.
+class RunApplier:
+    """Checks and applies received runs.
 
-    Streams of `controller` need no acceptance check, because their events were decided here. A method that may stop
-    returns the reason, or an empty string.
+    The streams of the local `controller` skip the acceptance checks, because their events were validated when they were
+    written. Methods that can block return the reason, or an empty string on success.
     """
 
     controller: str
     keys: KeyRing
     authority: AuthorityTable
-    validity: Validity
-    #: Streams that are checked again whenever control facts change.
+    validity: ValidityChecker
+    #: Streams to recheck whenever control records change.
     blocked: set[StreamId] = field(default_factory=set)
 
     def advance(
-        self, stream: StreamId, state: StreamState, applied: Applied, merges: Merges
+        self, stream: StreamId, state: StreamState, applied: AppliedCommit, merges: MergeFunctions
     ) -> None:
-        """Brings the waiting runs of a stream into effect, in order, as far as possible."""
+        """Applies a stream's waiting runs in order, until none remain or one is blocked.
+
+        Args:
+            stream: The stream's ID.
+            state: The stream's position and waiting runs, which are updated in place.
+            applied: Collects the changed keys and newly quarantined streams.
+            merges: The functions that merge accepted events into the state.
+        """
         waiting = state.waiting
         if not waiting:
             return
@@ -74,38 +78,40 @@ class Progress:
         stream: StreamId,
         state: StreamState,
         run: ReceivedRun,
-        applied: Applied,
-        merges: Merges,
+        applied: AppliedCommit,
+        merges: MergeFunctions,
     ) -> str:
-        own = stream.origin.controller == self.controller
+        is_local = stream.origin.controller == self.controller
         last = run.seal.sequence
-        before = last - len(run.writes)
+        base_sequence = last - len(run.writes)
         term_of = self.authority.term_of
-        is_bounded = self.validity.bounds.concern(stream)
-        while (done := state.applied - before) < len(run.writes):
-            end, vouched = last, False
-            if is_bounded:
-                part = self.validity.next_part(stream, state, run)
-                if part.reason:
-                    return part.reason
-                if part.skipped:
-                    state.skip_to(part.last)
+        is_restricted = self.validity.bounds.concern(stream)
+        while (applied_count := state.applied - base_sequence) < len(run.writes):
+            end, is_certified = last, False
+            if is_restricted:
+                segment = self.validity.next_part(stream, state, run)
+                if segment.reason:
+                    return segment.reason
+                if segment.skipped:
+                    state.skip_to(segment.last)
                     continue
-                end, vouched = part.last, part.vouched
-            if vouched:
+                end, is_certified = segment.last, segment.vouched
+            if is_certified:
                 state.note_key("")
-            elif not own and (reason := self._check_signer(stream, state, run, done)):
-                key_id = restating_key(
-                    stream, run.seal, run.writes[done:], self.keys, self.authority
+            elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
+                key_id = find_anchor_key(
+                    stream, run.seal, run.writes[applied_count:], self.keys, self.authority
                 )
                 if not key_id:
                     return reason
                 state.note_key(key_id)
                 end = state.applied + 1
-            writes = filter(None, run.writes[done : end - before])
+            writes = filter(None, run.writes[applied_count : end - base_sequence])
             for write in merges.plain(stream, writes, applied):
                 state.applied = write.sequence - 1
-                if not own and (stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)):
+                if not is_local and (
+                    stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)
+                ):
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     if reason:
                         return reason
@@ -115,13 +121,13 @@ class Progress:
         return ""
 
     def _check_signer(
-        self, stream: StreamId, state: StreamState, run: ReceivedRun, done: int
+        self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int
     ) -> str:
-        """Checks the key that signed a run, from event `done` of the run on."""
+        """Checks the run's signing key for the events that follow the first `applied_count`."""
         reason = check_run(
             stream,
             run.seal,
-            run.writes[done],
+            run.writes[applied_count],
             state.applied + 1,
             self.keys,
             self.authority,

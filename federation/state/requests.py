@@ -1,4 +1,4 @@
-"""Remembers executed requests, so that a repeated request is executed at most once."""
+"""The idempotency cache, which remembers executed requests so that a retry is not executed again."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from google.protobuf.message import Message
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 
-#: Number of remembered requests: a quarter of an hour at 1,000 writes per second, months on a quiet controller.
-MAX_REMEMBERED_REQUESTS = 1_000_000
+#: Cache capacity. It covers about 15 minutes at 1,000 writes per second, or months on a quiet controller.
+MAX_CACHED_REQUESTS = 1_000_000
 
-#: Length of the digest of a request's principal and id. Among a million requests no two digests are equal by chance,
-#: and nobody can produce equal ones on purpose.
+#: Size of the cache key, a digest of the principal and request ID. It is large enough to rule out accidental and
+#: deliberate collisions.
 DIGEST_BYTES: Final = 16
 
-#: Length of the digest of a request's method and content. It is compared with only one other request, its repeat.
+#: Size of the digest of a request's method and content. It can be short because it is compared only with retries.
 REQUEST_DIGEST_BYTES: Final = 8
 
-#: Fields that do not distinguish two requests: the id, options of the reply, and what a forwarding controller adds.
-OTHER_FIELDS: Final = ("request_id", "validate_only", "durable_at", "seen")
+#: Fields that are ignored when comparing requests: the ID, response options, and data added during forwarding.
+IGNORED_FIELDS: Final = ("request_id", "validate_only", "durable_at", "seen")
 
-#: Event number, offset, number of the place, and digest of the request. The subject follows.
-_HEAD: Final = struct.Struct(f"<QQI{REQUEST_DIGEST_BYTES}s")
+#: Header of a packed outcome: sequence number, offset, location index and request digest. The subject follows.
+_HEADER: Final = struct.Struct(f"<QQI{REQUEST_DIGEST_BYTES}s")
 
-_Place = tuple[StreamId, str]
+_Location = tuple[StreamId, str]
 
 
 class RequestOutcome(NamedTuple):
-    """The first write of a remembered request."""
+    """The first write that a cached request made."""
 
     subject: str
     aspect: str
@@ -44,43 +44,40 @@ class RequestOutcome(NamedTuple):
     request_digest: bytes = bytes(REQUEST_DIGEST_BYTES)
 
 
-class RememberedRequests:
-    """The newest requests that have an id, by principal and id.
+class IdempotencyCache:
+    """The outcomes of the most recent requests, by principal and request ID. Each entry uses about 200 bytes."""
 
-    Each takes about 200 bytes: a digest of the request, and its packed outcome.
-    """
-
-    def __init__(self, bound: int = MAX_REMEMBERED_REQUESTS) -> None:
+    def __init__(self, bound: int = MAX_CACHED_REQUESTS) -> None:
         self._bound = bound
         self._outcomes: dict[bytes, bytes] = {}
         self._order: deque[bytes] = deque()
-        self._places: list[_Place] = []
-        self._numbers: dict[_Place, int] = {}
-        #: Number of requests that were remembered and have been dropped since.
+        self._places: list[_Location] = []
+        self._numbers: dict[_Location, int] = {}
+        #: Total number of evicted entries.
         self.forgotten = 0
 
     def __len__(self) -> int:
         return len(self._outcomes)
 
     def __contains__(self, request: tuple[str, str]) -> bool:
-        return _digest(*request) in self._outcomes
+        return _cache_key(*request) in self._outcomes
 
     def get(self, request: tuple[str, str]) -> RequestOutcome | None:
-        """Returns the outcome of the request (principal, request_id), or None if it is not remembered or has no id."""
+        """Returns the cached outcome for (principal, request ID), or None if it is not cached or the ID is empty."""
         _, request_id = request
         if not request_id:
             return None
-        packed = self._outcomes.get(_digest(*request))
+        packed = self._outcomes.get(_cache_key(*request))
         return self.unpacked(packed) if packed is not None else None
 
     def earlier(self, request: tuple[str, str]) -> bytes | None:
-        """Like `get`, but returns only the digest that a repeat is compared with."""
+        """Like `get`, but returns only the request digest, for comparison with a retry."""
         outcome = self.get(request)
         return outcome.request_digest if outcome else None
 
     def note(self, stream: StreamId, write: Write, offset: int) -> None:
-        """Remembers a write of the commit at `offset` as the outcome of its request, unless one is known already."""
-        digest = _digest(write.principal, write.request_id)
+        """Caches a write from the commit at `offset` as its request's outcome, unless the request is already cached."""
+        digest = _cache_key(write.principal, write.request_id)
         if digest not in self._outcomes:
             self.restore(
                 digest,
@@ -94,41 +91,43 @@ class RememberedRequests:
 
     @property
     def seen(self) -> int:
-        """Number of requests ever remembered."""
+        """The total number of requests added, including evicted ones."""
         return self.forgotten + len(self._order)
 
     def restore(self, digest: bytes, outcome: tuple[str, str, StreamId, int, int, bytes]) -> None:
-        """Restores an entry from `packed`, given the fields of its `RequestOutcome`. Call it in the same order."""
-        subject, aspect, stream, sequence, offset, request = outcome
-        place = (stream, aspect)
-        number = self._numbers.get(place)
-        if number is None:
-            number = self._numbers[place] = len(self._places)
-            self._places.append(place)
-        self._outcomes[digest] = _HEAD.pack(sequence, offset, number, request) + subject.encode()
+        """Inserts an entry, given the fields of its `RequestOutcome`. Entries must be inserted oldest first."""
+        subject, aspect, stream, sequence, offset, content_digest = outcome
+        location = (stream, aspect)
+        location_index = self._numbers.get(location)
+        if location_index is None:
+            location_index = self._numbers[location] = len(self._places)
+            self._places.append(location)
+        self._outcomes[digest] = (
+            _HEADER.pack(sequence, offset, location_index, content_digest) + subject.encode()
+        )
         self._order.append(digest)
         if len(self._order) > self._bound:
             del self._outcomes[self._order.popleft()]
             self.forgotten += 1
 
     def unpacked(self, packed: bytes) -> RequestOutcome:
-        """Unpacks an outcome from `packed`. Safe to call from any thread."""
-        sequence, offset, number, request = _HEAD.unpack_from(packed)
-        stream, aspect = self._places[number]
-        subject = packed[_HEAD.size :].decode()
-        return RequestOutcome(subject, aspect, stream, sequence, offset, request)
+        """Decodes a packed outcome. Safe to call from any thread."""
+        sequence, offset, location_index, content_digest = _HEADER.unpack_from(packed)
+        stream, aspect = self._places[location_index]
+        subject = packed[_HEADER.size :].decode()
+        return RequestOutcome(subject, aspect, stream, sequence, offset, content_digest)
 
 
 def request_digest(method: str, request: Message) -> bytes:
-    """Returns a digest of a request's method and content, whatever the order of its fields on the wire."""
+    """Returns a digest of a request's method and content that is independent of field order on the wire."""
     content = type(request)()
     content.CopyFrom(request)
-    for name in OTHER_FIELDS:
+    for name in IGNORED_FIELDS:
         if name in content.DESCRIPTOR.fields_by_name:
             content.ClearField(name)
     preimage = method.encode() + b"\0" + content.SerializeToString(deterministic=True)
     return hashlib.blake2b(preimage, digest_size=REQUEST_DIGEST_BYTES).digest()
 
 
-def _digest(principal: str, request_id: str) -> bytes:
+def _cache_key(principal: str, request_id: str) -> bytes:
     return hashlib.blake2b(f"{principal}\0{request_id}".encode(), digest_size=DIGEST_BYTES).digest()

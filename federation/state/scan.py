@@ -1,4 +1,4 @@
-"""Reads the state subject by subject without loading cold subjects into memory permanently."""
+"""Scans the state without loading evicted (cold) subjects back into the in-memory table."""
 
 from __future__ import annotations
 
@@ -6,42 +6,44 @@ from collections.abc import Iterable
 
 from federation.events.codec import Write
 from federation.events.identifiers import B, Key
-from federation.events.merge import Siblings, winner_of
-from federation.state.state import State
+from federation.events.merge import Siblings, pick_winner
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 
 
-class Scan:
-    """Reads like `State`, but cold subjects stay cold.
+class StateScan:
+    """A reader like `FederationState` that does not promote cold subjects to memory.
 
-    It keeps the aspects of the last cold subject, because they are usually read one after another, and of all in
-    `ahead`, which it reads together. A scan is therefore valid only until others may have written. Create a new one
-    after every wait.
+    The subjects in `ahead` are prefetched in one batch. The most recently read cold subject is also cached, because its
+    aspects are usually read together. These caches become stale on the next commit, so create a new scan after every
+    `await`.
     """
 
-    def __init__(self, state: State, ahead: Iterable[str] = ()) -> None:
+    def __init__(self, state: FederationState, ahead: Iterable[str] = ()) -> None:
         self.state = state
         self._ahead = state.table.peek_all(ahead)
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Like `State.siblings`."""
+        """Returns the key's concurrent values, or an empty tuple if it was never written."""
         domain, subject, aspect = key
         return self.aspects(domain, subject).get(aspect, ())
 
     def aspects(self, domain: str, subject: str) -> Aspects:
-        """Returns the aspects of a subject, empty if unknown. Do not modify the result."""
+        """Returns a subject's aspects, or an empty dict if the subject is unknown. Do not modify the result."""
         aspects = self.state.table.hot(domain, subject)
         if aspects is None:
             if subject != self._subject or domain != self._domain:
-                known = self._ahead.get((domain, subject))
-                self._aspects = self.state.table.peek(domain, subject) if known is None else known
+                prefetched = self._ahead.get((domain, subject))
+                self._aspects = (
+                    self.state.table.peek(domain, subject) if prefetched is None else prefetched
+                )
                 self._domain, self._subject = domain, subject
             aspects = self._aspects
         return aspects
 
     def winner(self, key: Key[B]) -> Write[B] | None:
-        """Like `State.winner`."""
+        """Returns the key's winning write, or None if it was never written."""
         siblings = self.siblings(key)
-        return winner_of(key, siblings, self.state.rank) if siblings else None
+        return pick_winner(key, siblings, self.state.rank) if siblings else None

@@ -1,6 +1,6 @@
-"""The state of one controller, built by replaying its event log.
+"""The replicated state of one controller, built by replaying its event log.
 
-The state changes only in `State.apply`, commit by commit. The same log always gives the same state.
+Only `FederationState.apply` changes the state, one commit at a time. The same log always produces the same state.
 """
 
 from __future__ import annotations
@@ -34,47 +34,52 @@ from federation.events.merge import (
     Precedence,
     Siblings,
     Weight,
-    concurrent_writes,
+    conflicting_writes,
     merge,
-    weight_of,
-    winner_of,
+    pick_winner,
+    write_weight,
 )
-from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, check_decision
+from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, check_granting_write
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import BOUNDING_FACTS, KnownInvalidations, Limit, decided_stream
-from federation.rules.evidence import Evidence
+from federation.rules.bounds import (
+    INVALIDATING_ASPECTS,
+    KnownInvalidations,
+    StreamLimit,
+    decision_stream,
+)
+from federation.rules.evidence import RejectedRuns
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState, decode_run
-from federation.rules.truncation import Reappending, truncations_of
-from federation.rules.validity import Validity
+from federation.rules.truncation import ReappendQueue, parse_truncations
+from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, RecentAudits, as_audit_item
-from federation.state.applied import Applied as Applied
+from federation.state.applied import AppliedCommit as Applied
 from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
-from federation.state.deletions import lost_values
+from federation.state.deletions import find_lost_values
 from federation.state.dropped_events import DroppedEvents
 from federation.state.plain_writes import merge_plain
-from federation.state.progress import Merges, Progress
-from federation.state.requests import RememberedRequests
-from federation.state.table import Aspects, Table
+from federation.state.progress import MergeFunctions, RunApplier
+from federation.state.requests import IdempotencyCache
+from federation.state.table import Aspects, SubjectTable
 from federation.state.timestamp_caps import TimestampCaps
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, signing_key_pb2
 
-#: Facts that stay valid after a later write has replaced them. For example, the lowest timestamp cap counts, and a
-#: granted key keeps its signatures valid.
+#: Aspects whose records remain effective after they are superseded. For example, the lowest timestamp cap always
+#: applies, and signatures from a previously granted key stay valid.
 ACCUMULATING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.accumulates)
 
 
-class State:
-    """The state built from the log of `controller`.
+class FederationState:
+    """The state built from the event log of `controller`.
 
-    The controller's own streams need no acceptance check, because their events were decided here. `root_chain` leads
-    from `root_key` to the root that signed the genesis, if that is a different root. Raises `RootChainRefused`.
+    A new record can invalidate events that were already applied. The state must then be rebuilt from the log, with
+    `known_invalidations` preloaded (see `federation.rules.validity`).
 
-    A new fact can make events invalid that are already in effect. Then the state must be rebuilt from the log (see
-    `federation.rules.validity`).
+    If the root key has been rotated, `root_chain` links `root_key` to the key that signed the genesis. Raises
+    `InvalidRootChain` if that chain is invalid.
     """
 
     def __init__(
@@ -87,66 +92,66 @@ class State:
     ) -> None:
         self.controller = controller
         self.streams: dict[StreamId, StreamState] = {}
-        self.table = Table()
-        #: Returns the writes of a key that no other write has seen; empty if the key was never written.
+        self.table = SubjectTable()
+        #: Returns a key's concurrent values, or an empty tuple if the key was never written.
         self.siblings = self.table.siblings
         self.authority = AuthorityTable()
         self.keys = KeyRing(verifier, root_key, root_chain)
         self.timestamp_caps = TimestampCaps()
         self.conflicts = ConflictLedger()
         self.confirmations = Confirmations()
-        #: (domain, subject) of each deleted subject with a value that no deletion had seen. See
+        #: The (domain, subject) pairs that were updated concurrently with their deletion. See
         #: `federation.state.deletions`.
         self.lost_changes: set[tuple[str, str]] = set()
-        self.requests = RememberedRequests()
-        #: subject -> domains that hold a write about it.
+        self.requests = IdempotencyCache()
+        #: The domains in which each subject has been written.
         self.domains_of_subject = self.table.domains_of_subject
         self.audits: deque[AuditItem] = RecentAudits()
-        #: Number of audit entries that ever took effect.
+        #: Total number of audit entries applied.
         self.audits_seen = 0
         self.decoder = EventDecoder()
         self.next_offset = 0
-        #: Hybrid clock of the log's last writer. The next writer continues from it. Peers' timestamps can move it
-        #: forward only within a bound (`clock.MAX_AHEAD_MS`).
+        #: The HLC timestamp of the last commit, from which the next leader continues. Peers can advance it by at most
+        #: `clock.MAX_AHEAD_MS`.
         self.clock = 0
-        #: Offsets of commits that hold runs of the control lane, in order.
+        #: Sorted offsets of the commits that contain control events.
         self.control_offsets = array("Q")
-        self.evidence = Evidence()
-        #: Own events that only this log held, in streams that were truncated. They must be appended again.
-        self.reappending = Reappending()
+        self.evidence = RejectedRuns()
+        #: Local events that a fork repair dropped and that must be reappended.
+        self.reappending = ReappendQueue()
         self.dropped = DroppedEvents()
-        #: domain -> timestamp of the authority record with which the unbroken tenure of the current master began.
+        #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
         self.term_start_stamps: dict[str, int] = {}
-        #: True if a control fact took effect that blocked streams may have waited for.
+        #: True if a newly applied control record may have unblocked a stream.
         self._recheck = False
-        #: Decides whether events are still valid, apart from signing keys and authority.
-        self.validity = Validity(controller, self.keys, self.authority, self.streams)
-        self._progress = Progress(controller, self.keys, self.authority, self.validity)
-        #: Streams that are checked again whenever control facts change.
+        #: Detects events that have been invalidated retroactively.
+        self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
+        self._progress = RunApplier(controller, self.keys, self.authority, self.validity)
+        #: Streams to recheck whenever control records change.
         self.blocked = self._progress.blocked
         if known_invalidations is not None:
             self.validity.preload(known_invalidations)
 
-    # Reading.
+    # Queries.
 
     def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
         siblings = self.siblings(key)
         if not siblings:
             return None
-        return siblings[0] if len(siblings) == 1 else winner_of(key, siblings, self.rank)
+        return siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, self.rank)
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
         if write.aspect == EXISTENCE and write.body_as(EXISTENCE).yields:
             return Precedence((), Weight.YIELDS, self.effective_stamp(key, write))
         if write.aspect == AUTHORITY:
-            # Two authority records can follow the same record. The one with the later term wins, because others may
-            # have seen it.
+            # Between concurrent authority records, the one that declares the later term must win, because other
+            # controllers may already have seen that term.
             term = (*write.term, write.body_as(AUTHORITY).term)
         else:
             term = self.authority.rank_term(key.domain, write)
-        weight = weight_of(unconfirmed=write.unconfirmed, last_write_wins=write.last_write_wins)
+        weight = write_weight(unconfirmed=write.unconfirmed, last_write_wins=write.last_write_wins)
         return Precedence(term, weight, self.effective_stamp(key, write))
 
     def effective_stamp(self, key: Key, write: Write) -> int:
@@ -154,7 +159,7 @@ class State:
         return self.timestamp_caps.effective_stamp(key.domain, write.aspect.lane, write)
 
     def received(self, stream: StreamId) -> int:
-        """Returns the number of the last event held of a stream, or 0."""
+        """Returns the sequence number of the stream's last received event, or 0."""
         stream_state = self.streams.get(stream)
         return stream_state.received if stream_state else 0
 
@@ -164,44 +169,46 @@ class State:
         return stream_state.chain_hash if stream_state else chain_start(stream)
 
     def positions_at(self, stream: StreamId, offset: int) -> tuple[tuple[StreamId, int], ...]:
-        """Returns the last event numbers that the commit at `offset` brought, by stream.
+        """Returns (stream, last sequence number) pairs for the events in the commit at `offset`.
 
-        Covers the streams of the same domain and origin in all lanes except audit.
+        Only non-audit streams with the same domain and origin as `stream` are included.
         """
-        found = []
+        positions = []
         for lane in (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY):
-            sibling = StreamId(stream.domain, stream.origin, lane)
-            stream_state = self.streams.get(sibling)
+            lane_stream = StreamId(stream.domain, stream.origin, lane)
+            stream_state = self.streams.get(lane_stream)
             last = stream_state.index.last_at(offset) if stream_state is not None else None
             if last is not None:
-                found.append((sibling, last))
-        return tuple(found)
+                positions.append((lane_stream, last))
+        return tuple(positions)
 
-    def limit(self, stream: StreamId) -> Limit | None:
-        """Returns up to which event a stream counts, or None if it has no limit."""
+    def limit(self, stream: StreamId) -> StreamLimit | None:
+        """Returns the stream's last valid event, or None if the stream is unrestricted."""
         return self.validity.limit(stream)
 
     def ended_incarnation(self) -> int:
-        """Returns the highest incarnation under which this controller may no longer write, or 0.
+        """Returns the highest incarnation that this controller may no longer use, or 0.
 
-        An incarnation ends when a controller above revokes its streams, or when they are truncated here.
+        An incarnation ends when an upstream controller revokes its streams, or when a fork repair truncates them.
         """
-        truncated = [
-            each.incarnation
-            for each in self.validity.discovered.truncations
-            if each.stream.origin.controller == self.controller
+        truncated_incarnations = [
+            truncation.incarnation
+            for truncation in self.validity.discovered.truncations
+            if truncation.stream.origin.controller == self.controller
         ]
-        return max([self.validity.bounds.sealed_incarnation(self.controller), *truncated])
+        return max(
+            [self.validity.bounds.sealed_incarnation(self.controller), *truncated_incarnations]
+        )
 
     def own_incarnation(self) -> int:
         """Returns the lowest incarnation under which this controller may write, according to its log."""
-        wrote = [
+        used_incarnations = [
             s.origin.incarnation for s in self.streams if s.origin.controller == self.controller
         ]
-        return max([self.ended_incarnation() + 1, *wrote])
+        return max([self.ended_incarnation() + 1, *used_incarnations])
 
     def own_streams(self) -> dict[StreamId, StreamState]:
-        """Returns the streams of this controller, except those of the audit lane, whose events are not merged."""
+        """Returns the streams written by this controller, except audit streams, whose events are not merged."""
         return {
             stream: stream_state
             for stream, stream_state in self.streams.items()
@@ -209,7 +216,7 @@ class State:
         }
 
     def control_offsets_within(self, first: int, last: int) -> frozenset[int]:
-        """Returns the offsets from `first` to `last` whose commits hold events of the control lane."""
+        """Returns the offsets from `first` to `last`, inclusive, whose commits contain control events."""
         offsets = self.control_offsets
         return frozenset(offsets[bisect_left(offsets, first) : bisect_right(offsets, last)])
 
@@ -218,14 +225,14 @@ class State:
         return iter(self.table.subjects.get((domain, kind), ()))
 
     def subjects_everywhere(self, kind: str) -> Iterator[tuple[str, str]]:
-        """Returns (domain, subject) for each subject of one kind, in all domains."""
-        for (domain, its_kind), subjects in list(self.table.subjects.items()):
-            if its_kind == kind:
+        """Yields (domain, subject) for every subject of one kind, across all domains."""
+        for (domain, subject_kind), subjects in list(self.table.subjects.items()):
+            if subject_kind == kind:
                 for subject in subjects:
                     yield domain, subject
 
-    def take_over(self, other: State) -> None:
-        """Replaces this state by another state of the same controller. Do not use `other` afterwards."""
+    def take_over(self, other: FederationState) -> None:
+        """Replaces this state in place with another state of the same controller. Do not use `other` afterwards."""
         vars(self).update(vars(other))
 
     # Replaying the log.
@@ -236,11 +243,17 @@ class State:
         commit: event_pb2.Commit,
         prepared: dict[tuple[StreamId, int], ReceivedRun] | None = None,
     ) -> Applied:
-        """Applies the commit at `offset` and returns what changed. `prepared` holds runs that are decoded already, by
-        (stream, first event number). Raises `CorruptLog` if offsets or event numbers have gaps.
+        """Applies the commit at `offset` and returns the resulting changes.
+
+        `prepared` can supply runs that are already decoded, keyed by (stream, first sequence number).
+
+        Raises:
+            CorruptLog: If commit offsets or sequence numbers are not consecutive.
         """
         if offset != self.next_offset:
-            raise CorruptLog(f"commit {offset} follows {self.next_offset - 1}")
+            raise CorruptLog(
+                f"event log is corrupt: expected commit {self.next_offset}, got commit {offset}"
+            )
         applied = Applied(offset)
         if commit.clock < self.clock:
             self.timestamp_caps.note_clock_set_back(self.own_streams(), commit)
@@ -256,15 +269,15 @@ class State:
                 else:
                     self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
-            decoded = prepared.get((stream, run.first_sequence)) if prepared else None
-            if decoded is None:
-                decoded = decode_run(self.decoder, stream, run)
-            self._append_run(stream, run, decoded, commit, applied)
-        for refused in commit.quarantined:
-            stream = stream_from_message(refused.run.stream)
+            received_run = prepared.get((stream, run.first_sequence)) if prepared else None
+            if received_run is None:
+                received_run = decode_run(self.decoder, stream, run)
+            self._append_run(stream, run, received_run, commit, applied)
+        for rejected in commit.quarantined:
+            stream = stream_from_message(rejected.run.stream)
             decisions = self.validity.bounds.decisions(stream)
-            self.evidence.keep(stream, refused, offset, commit.time_ms, decisions)
-            applied.quarantined.append((stream, refused.reason))
+            self.evidence.keep(stream, rejected, offset, commit.time_ms, decisions)
+            applied.quarantined.append((stream, rejected.reason))
         if commit.HasField("repair"):
             self._repair(commit, applied)
         applied.keys = list(dict.fromkeys(applied.keys))
@@ -274,7 +287,7 @@ class State:
     def _repair(self, commit: event_pb2.Commit, applied: Applied) -> None:
         repair = commit.repair
         if repair.truncations:
-            self.validity.truncate(truncations_of(commit))
+            self.validity.truncate(parse_truncations(commit))
             self.reappending.truncated(commit.offset)
             applied.authority_changed = True
         if repair.HasField("reappended"):
@@ -285,7 +298,7 @@ class State:
         self,
         stream: StreamId,
         run: event_pb2.Run,
-        decoded: ReceivedRun,
+        received_run: ReceivedRun,
         commit: event_pb2.Commit,
         applied: Applied,
     ) -> None:
@@ -294,31 +307,36 @@ class State:
         if state is None:
             state = self.streams[stream] = StreamState(0, chain_start(stream))
         if run.first_sequence != state.received + 1:
-            raise CorruptLog(f"run of {stream} at {run.first_sequence} follows {state.received}")
-        follows = state.chain_hash
+            raise CorruptLog(
+                f"event log is corrupt: expected event {state.received + 1} of {stream}, got event "
+                f"{run.first_sequence}"
+            )
+        previous_hash = state.chain_hash
         state.received = run.seal.sequence
         state.chain_hash = run.seal.chain_hash
-        last = decoded.writes[-1]
-        stamp = last.stamp if last is not None else run.removed_stamp
-        state.index.add(state.received, offset, commit.time_ms, decoded.kinds(), stamp)
+        last_write = received_run.writes[-1]
+        stamp = last_write.stamp if last_write is not None else run.removed_stamp
+        state.index.add(state.received, offset, commit.time_ms, received_run.kinds(), stamp)
         if self.validity.bounds.concern(stream):
-            decoded = decoded.with_events(run.events, follows)
-        state.waiting.append(decoded)
+            received_run = received_run.with_events(run.events, previous_hash)
+        state.waiting.append(received_run)
         if stream.origin.controller == self.controller:
-            self.timestamp_caps.note_copies(stream, run.seal.chain_hash, decoded.writes, commit)
+            self.timestamp_caps.note_copies(
+                stream, run.seal.chain_hash, received_run.writes, commit
+            )
         else:
             self.timestamp_caps.note_ahead(
-                stream, run.seal.chain_hash, decoded.writes, commit.time_ms, commit.clock
+                stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
-            self.dropped.record_applied(stream.domain, decoded.writes)
+            self.dropped.record_applied(stream.domain, received_run.writes)
         applied.streams.add(stream)
-        control = self.control_offsets
-        if stream.lane is Lane.CONTROL and not (control and control[-1] == offset):
-            control.append(offset)
-        merges = Merges(self._merge_plain, self._merge)
+        control_offsets = self.control_offsets
+        if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
+            control_offsets.append(offset)
+        merges = MergeFunctions(self._merge_plain, self._merge)
         self._progress.advance(stream, state, applied, merges)
-        if state.waiting and state.waiting[-1] is decoded:
-            state.waiting[-1] = decoded.with_events(run.events, follows)
+        if state.waiting and state.waiting[-1] is received_run:
+            state.waiting[-1] = received_run.with_events(run.events, previous_hash)
         while self._recheck:
             self._recheck = False
             for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):
@@ -341,8 +359,8 @@ class State:
         if aspect in TRANSITION_ASPECTS:
             applied.transitions.append((key, write))
         if write.unconfirmed:
-            # Include superseded writes: a controller that has such a write but not its successor waits for the
-            # confirmation.
+            # Track superseded writes too. A controller that has not received the superseding write is still waiting for
+            # the confirmation.
             self.confirmations.record_unconfirmed(stream, key, write)
         aspects = self.table.aspects_to_change(domain, subject)
         previous = aspects.get(aspect)
@@ -360,7 +378,7 @@ class State:
                 return
             aspects[aspect] = siblings
             if len(previous) > 1 or len(siblings) > 1:
-                self.conflicts.record_concurrent(key, concurrent_writes(key, siblings, self.rank))
+                self.conflicts.record_concurrent(key, conflicting_writes(key, siblings, self.rank))
         if write.resolves:
             self.conflicts.record_resolution(key, write, previous or (), self._is_applied)
         applied.keys.append(key)
@@ -369,10 +387,12 @@ class State:
         if aspect.contested:
             if write.term < self.authority.term_of(domain):
                 self._note_superseded(key, write, applied)
-            # A writer has seen its own deletions.
+            # A write cannot be concurrent with a deletion by the same origin.
             existence = aspects.get(EXISTENCE, ())
-            by_other = len(existence) > 1 or (existence and existence[0].origin != write.origin)
-            if by_other or aspect == EXISTENCE:
+            has_other_writer = len(existence) > 1 or (
+                existence and existence[0].origin != write.origin
+            )
+            if has_other_writer or aspect == EXISTENCE:
                 self._note_lost_changes(key, aspects)
         if stream.lane is Lane.CONTROL:
             self._control(stream, key, write, applied)
@@ -384,9 +404,9 @@ class State:
     def _note_covered(
         self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: Applied
     ) -> None:
-        """Handles a write that arrives after a write that had seen it.
+        """Handles a write that is already superseded when it arrives.
 
-        The value is superseded. Its request id and conflict resolutions still count.
+        The value is discarded, but its request ID and any conflict that it resolved are still tracked.
         """
         self.conflicts.record_superseded(key, write)
         if write.resolves:
@@ -397,9 +417,9 @@ class State:
             self._control(stream, key, write, applied)
 
     def _note_superseded(self, key: Key, write: Write, applied: Applied) -> None:
-        """Records a late write of a former master.
+        """Reports `write` if a former master-of-record made it after the successor's tenure started.
 
-        A write is late if it was made after the successor's tenure began. Earlier writes may arrive at any time.
+        Writes made before the transfer are legitimate, however late they arrive.
         """
         if write.unconfirmed or key.aspect == AUTHORITY:
             return
@@ -409,7 +429,7 @@ class State:
             applied.superseded.append((key, write))
 
     def _note_lost_changes(self, key: Key, aspects: Aspects) -> None:
-        if lost_values(aspects):
+        if find_lost_values(aspects):
             self.lost_changes.add((key.domain, key.subject))
         else:
             self.lost_changes.discard((key.domain, key.subject))
@@ -420,16 +440,17 @@ class State:
         return stream is not None and dot.sequence <= stream.applied
 
     def _control(self, stream: StreamId, key: Key, write: Write, applied: Applied) -> None:
-        """Applies a control fact that other decisions depend on. Blocked streams are checked again only after the
-        current run, because one of them may be the stream of this fact.
+        """Applies a control record's side effects on authority, signing keys and validity.
+
+        Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
         """
         aspect = write.aspect
         if aspect == ADMISSION:
-            capped = self.timestamp_caps.put(stream.domain, write.body())
-            self._recheck_winners(capped, applied)
+            capped_stream = self.timestamp_caps.put(stream.domain, write.body())
+            self._recheck_winners(capped_stream, applied)
             return
         if aspect == NAME_COLLISION:
-            # The id of a node may mean another node from now on (see `federation.state.names`).
+            # The node ID may now resolve to a different node (see `federation.state.names`).
             placement = Key(key.domain, key.subject.partition("/")[2], PLACEMENT)
             if self.siblings(placement):
                 applied.keys.append(placement)
@@ -437,9 +458,9 @@ class State:
         if aspect == AUTHORITY:
             self._put_authority(key, applied)
         elif aspect == RETIREMENT:
-            # A retired controller is cut off, and no more: its own domain still counts for it.
-            own = self.authority.domain_served_by(self.controller) or ""
-            if not self.authority.is_within(own, key.domain):
+            # A retired controller only loses its uplink. It still treats its own domain as active.
+            own_domain = self.authority.domain_served_by(self.controller) or ""
+            if not self.authority.is_within(own_domain, key.domain):
                 self.authority.retire(key.domain)
         elif aspect == KEY_GRANT:
             self.keys.put(write.body())
@@ -447,7 +468,7 @@ class State:
             adopt_genesis(write, stream, self.keys, self.authority)
         elif aspect == ROOT_SUCCESSION:
             self.keys.roots.take(write.body())
-        elif aspect in BOUNDING_FACTS:
+        elif aspect in INVALIDATING_ASPECTS:
             self._bound(stream, write)
         else:
             return
@@ -455,23 +476,23 @@ class State:
         self._recheck = True
 
     def _bound(self, stream: StreamId, write: Write) -> None:
-        """Applies a fact of `BOUNDING_FACTS`.
+        """Applies a record of one of the `INVALIDATING_ASPECTS`.
 
-        A decision that its author was not entitled to make is ignored, even if this controller wrote it.
+        An unauthorized decision is ignored, even if this controller wrote it.
         """
         aspect, body = write.aspect, write.body()
-        # After a repair, the log can declare a domain later than this controller's own decisions about it. These were
-        # checked when they were written, and must stay in effect.
+        # After a repair, this controller's decisions about a domain can precede the domain's declaration in the log.
+        # They were checked when they were written, and must remain effective.
         precedes_domain = (
             stream.origin.controller == self.controller
             and self.authority.path_of(stream.domain) is None
         )
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
-        if needs_check and check_decision(stream, write, self.keys, self.authority):
+        if needs_check and check_granting_write(stream, write, self.keys, self.authority):
             return
         self.validity.take(aspect, body)
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
-            self.evidence.discard(decided_stream(body), body.chain_hash)
+            self.evidence.discard(decision_stream(body), body.chain_hash)
 
     def _put_authority(self, key: Key, applied: Applied) -> None:
         for write in self.siblings(key):
@@ -480,25 +501,25 @@ class State:
         if winner is None:
             return
         record = winner.body_as(AUTHORITY)
-        before = self.authority.record_of(record.domain)
-        if before is None or before.since != record.since:
+        previous = self.authority.record_of(record.domain)
+        if previous is None or previous.since != record.since:
             self.term_start_stamps[record.domain] = self.effective_stamp(key, winner)
         self.authority.put(record)
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
                 applied.keys.append(open_key)
 
-    def _recheck_winners(self, capped: StreamId, applied: Applied) -> None:
-        """Handles a new cap, which may change the winner among concurrent values, also of authority records."""
+    def _recheck_winners(self, capped_stream: StreamId, applied: Applied) -> None:
+        """Re-evaluates conflicts after a new timestamp cap, which can change winners, including authority records."""
         for key in self.conflicts.open_keys:
-            if key.domain == capped.domain and key.aspect.lane is capped.lane:
+            if key.domain == capped_stream.domain and key.aspect.lane is capped_stream.lane:
                 applied.keys.append(key)
-        authority = Key(capped.domain, f"domains/{capped.domain}", AUTHORITY)
+        authority = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
         record = self.winner(authority)
-        if record is not None and record.stamp == self.term_start_stamps.get(capped.domain):
-            self.term_start_stamps[capped.domain] = self.effective_stamp(authority, record)
+        if record is not None and record.stamp == self.term_start_stamps.get(capped_stream.domain):
+            self.term_start_stamps[capped_stream.domain] = self.effective_stamp(authority, record)
             applied.authority_changed = True
-        if authority in self.conflicts.open_keys and capped.lane is Lane.CONTROL:
+        if authority in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
             self._put_authority(authority, applied)
             applied.authority_changed = True
             self._recheck = True

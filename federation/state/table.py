@@ -1,8 +1,8 @@
-"""The merged keys of all domains: subjects, their aspects, and the concurrent values of each aspect.
+"""The table of merged values, indexed by domain, subject and aspect.
 
-The aspects of a *hot* subject are in memory. Those of a *cold* subject are in a store behind the port `ColdSubjects`;
-memory holds only its name and a *mark*, a small number that the caller of `cool` derived from its aspects. The first
-read of a cold subject makes it hot again, but `peek` does not. Without a store every subject is hot.
+A *hot* subject has its aspects in memory. A *cold* subject has been evicted to a `ColdSubjects` store. Only its name
+and a *mark* stay in memory: a small integer summary that the caller of `evict` supplies. Reading a cold subject makes
+it hot again, except through `peek`. Without a store, all subjects are hot.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ class ColdSubjects(Protocol):
     """The store for subjects that are not in memory."""
 
     def load(self, domain: str, subject: str) -> Aspects:
-        """Returns the stored aspects of a cold subject. It is hot from now on."""
+        """Returns the stored aspects of a cold subject, which the table then keeps in memory."""
 
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
-        """Returns the stored aspects of some subjects, which stay cold."""
+        """Returns the stored aspects of `subjects` without making them hot."""
 
 
-class _NothingIsCold:
-    """The default without a store: no subject may become cold."""
+class _NoColdStore:
+    """The placeholder used when no store is attached, in which case no subject may be evicted."""
 
     def load(self, domain: str, subject: str) -> Aspects:
-        raise CorruptStore(f"{subject} of {domain} was evicted, but no store is attached")
+        raise CorruptStore(f"{subject} in domain {domain} was evicted, but no store is attached")
 
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         return {subject: self.load(domain, subject) for subject in subjects}
 
 
-class Table:
+class SubjectTable:
     """Maps keys to concurrent values, with an index of subjects.
 
     Memory per subject: about 250 bytes for its name and three index entries, plus 0.9 KB per aspect if it is hot.
@@ -47,10 +47,10 @@ class Table:
     def __init__(self) -> None:
         #: domain -> subject -> its aspects, or the mark of a cold subject.
         self._by_domain: dict[str, dict[str, Aspects | int]] = {}
-        self._cold: ColdSubjects = _NothingIsCold()
+        self._cold: ColdSubjects = _NoColdStore()
         #: (domain, kind) -> subjects, in the order in which they first appeared.
         self.subjects: dict[tuple[str, str], list[str]] = {}
-        #: subject -> domains that hold a write about it. Equal tuples are one object.
+        #: The domains in which each subject has been written. The tuples are interned.
         self.domains_of_subject: dict[str, tuple[str, ...]] = {}
         self._domains_shared: dict[tuple[str, ...], tuple[str, ...]] = {}
 
@@ -58,10 +58,10 @@ class Table:
         """Sets the store that holds the cold subjects."""
         self._cold = cold
 
-    # Reading.
+    # Queries.
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Returns the concurrent values of a key. Empty if it was never written. Makes the subject hot."""
+        """Returns a key's concurrent values, or an empty tuple if it was never written. Loads a cold subject."""
         domain, subject, aspect = key
         subjects = self._by_domain.get(domain)
         if subjects is None:
@@ -86,7 +86,7 @@ class Table:
         return mark if isinstance(mark, int) else None
 
     def peek(self, domain: str, subject: str) -> Aspects:
-        """Returns the aspects of a subject, empty if unknown. A cold subject stays cold. Do not modify the result."""
+        """Returns a subject's aspects (empty if unknown) without making it hot. Do not modify the result."""
         aspects = self.hot(domain, subject)
         if aspects is not None:
             return aspects
@@ -95,31 +95,32 @@ class Table:
         return self._cold.peek(domain, [subject])[subject]
 
     def peek_all(self, subjects: Iterable[str]) -> dict[tuple[str, str], Aspects]:
-        """Returns the aspects of those subjects that are cold, by domain and subject. They are read together, and stay
-        cold. Do not modify the result.
+        """Batch-reads the cold subjects among `subjects` without making them hot.
+
+        Returns their aspects by (domain, subject). Do not modify the result.
         """
-        cold: dict[str, list[str]] = {}
+        cold_subjects: dict[str, list[str]] = {}
         for subject in subjects:
             for domain in self.domains_of_subject.get(subject, ()):
                 if isinstance(self._by_domain[domain].get(subject), int):
-                    cold.setdefault(domain, []).append(subject)
+                    cold_subjects.setdefault(domain, []).append(subject)
         return {
             (domain, subject): aspects
-            for domain, batch in cold.items()
+            for domain, batch in cold_subjects.items()
             for subject, aspects in self._cold.peek(domain, batch).items()
         }
 
     def items(self) -> Iterator[tuple[Key, Siblings]]:
-        """Returns every key with its concurrent values. Cold subjects stay cold."""
+        """Yields every key with its concurrent values, without making cold subjects hot."""
         for (domain, _), subjects in self.subjects.items():
             for subject in subjects:
                 for aspect, siblings in self.peek(domain, subject).items():
                     yield as_key((domain, subject, aspect)), siblings
 
-    # Changing.
+    # Updates.
 
     def aspects_to_change(self, domain: str, subject: str) -> Aspects:
-        """Returns the aspects of a subject for the caller to modify. Makes the subject hot, or adds it."""
+        """Returns a subject's aspects for the caller to modify, loading or creating the subject if necessary."""
         subjects = self._by_domain.get(domain)
         if subjects is None:
             subjects = self._by_domain[domain] = {}
@@ -133,18 +134,18 @@ class Table:
         return aspects
 
     def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
-        """Adds a cold subject by name. Its aspects are in the store."""
+        """Registers a subject whose aspects are in the store."""
         subjects = self._by_domain.setdefault(domain, {})
         if subject not in subjects:
             subjects[subject] = mark
             self._note_subject(domain, subject)
 
     def cool(self, domain: str, subject: str, mark: int = 0) -> bool:
-        """Removes a subject's aspects from memory and returns whether it is cold now.
+        """Evicts a subject's aspects from memory, and returns whether the subject is now cold.
 
-        The store must hold the current aspects. A subject with concurrent values stays hot, because its winner may
-        still change and open conflicts are read often. `mark` is from 0 to 255, because Python keeps such small numbers
-        once for all uses.
+        The store must already have the current aspects. A subject with concurrent values is not evicted, because its
+        winner may still change and open conflicts are read often. `mark` must be between 0 and 255, because CPython
+        shares these small integers and they use no extra memory.
         """
         aspects = self.hot(domain, subject)
         if aspects is None:

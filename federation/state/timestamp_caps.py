@@ -1,14 +1,14 @@
-"""Caps on the timestamps of events from clocks that ran ahead.
+"""Caps event timestamps that are in the future, so that a fast clock cannot win every conflict.
 
-A controller above the origin may receive events with timestamps further ahead than normal clock skew explains. It then
-writes one cap (`Admission`) into the events' domain, in the commit that receives them. If it does not know yet who
-wrote the events, it remembers them with the time of receipt and writes the cap later.
+When an upstream controller receives events that are further ahead than normal clock skew can explain, it writes a cap
+(an `Admission` record) to the events' domain in the same commit. If the writer is not known yet, the controller
+remembers the time of receipt and writes the cap later.
 
-A controller whose own clock was set back caps its own events. It does so once a peer's clock confirms that its clock
-had run ahead and is not behind now. The same applies to the copies that a move makes of events that are not capped yet.
+A controller whose clock has stepped back caps its own events, once a peer's clock confirms that the old time was wrong
+rather than the new one. The same applies to copies that a move made of events that were not capped yet.
 
-The effective time of an event is the minimum of its timestamp and all caps. Caps are replicated, so it is the same
-everywhere.
+An event's effective timestamp is the minimum of its own timestamp and all caps that cover it. Caps are replicated, so
+every controller computes the same value.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from federation.events.aspects import ADMISSION
-from federation.events.clock import MAX_AHEAD_MS, stamp_of, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms, ms_to_hlc
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import event_pb2, facts_pb2
 
-#: Largest number of runs of one stream that wait for a cap. Later runs are added to the last of these.
+#: Maximum number of pending caps per stream. Further runs are merged into the last pending cap.
 MAX_UNCAPPED_PER_STREAM = 1000
 
 
@@ -33,61 +33,65 @@ def cap_key(domain: str, record: facts_pb2.Admission) -> Key[facts_pb2.Admission
     return Key(domain, f"admissions/{origin}", ADMISSION)
 
 
-def cap_of(
-    stream: StreamId, ahead: Sequence[int], chain_hash: bytes, received_stamp: int
+def build_cap(
+    stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_stamp: int
 ) -> facts_pb2.Admission:
-    """Returns the cap for events of a run. `ahead` holds the numbers of the events that are ahead, in order."""
+    """Builds a timestamp cap. `future_sequences` are the sorted sequence numbers of the events to cap."""
     return facts_pb2.Admission(
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         lane=int(stream.lane),
-        first_sequence=ahead[0],
-        last_sequence=ahead[-1],
+        first_sequence=future_sequences[0],
+        last_sequence=future_sequences[-1],
         chain_hash=chain_hash,
         received_stamp=received_stamp,
     )
 
 
-def stands_above(
-    table: AuthorityTable, own_domain: str, served: str | None, stream: StreamId
+def can_cap_stream(
+    table: AuthorityTable, own_domain: str, writer_domain: str | None, stream: StreamId
 ) -> bool:
-    """Tells whether the controller of `own_domain` may cap a stream whose origin serves the domain `served`.
+    """Returns whether the controller of `own_domain` may cap the timestamps in `stream`.
 
-    Its domain must include the domain of the events and be above the domain of the origin.
+    The stream must be in its subtree, and `writer_domain`, which the stream's writer serves, must be a descendant of
+    `own_domain`.
     """
     return (
-        served is not None
-        and served != own_domain
-        and table.is_within(served, own_domain)
+        writer_domain is not None
+        and writer_domain != own_domain
+        and table.is_within(writer_domain, own_domain)
         and table.is_within(stream.domain, own_domain)
     )
 
 
-def caps_ahead(
-    own: Mapping[StreamId, StreamState], time_ms: int
+def caps_for_future_events(
+    local_streams: Mapping[StreamId, StreamState], time_ms: int
 ) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
-    """Returns the caps for the last events of each stream that were all committed after a time."""
-    for stream, stream_state in own.items():
+    """Yields a cap for each stream whose latest events were committed more than `MAX_AHEAD_MS` after `time_ms`."""
+    for stream, stream_state in local_streams.items():
         first = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
         if first <= stream_state.received:
-            ahead = (first, stream_state.received)
-            yield stream, cap_of(stream, ahead, stream_state.chain_hash, stamp_of(time_ms))
+            future_range = (first, stream_state.received)
+            yield (
+                stream,
+                build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)),
+            )
 
 
-def uncapped_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
-    """Returns the time that the controller's own events have without a cap that is still to be written."""
+def original_time_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
+    """Returns the original time, in milliseconds since the epoch, of the local events that a pending cap covers."""
     return (
-        wall_ms_of(record.copied_stamp) or stream_state.index.time_ms_of(record.last_sequence) or 0
+        hlc_to_ms(record.copied_stamp) or stream_state.index.time_ms_of(record.last_sequence) or 0
     )
 
 
 class TimestampCaps:
-    """The recorded caps by stream, and the events that wait for a cap."""
+    """The recorded and pending timestamp caps, by stream."""
 
     def __init__(self) -> None:
         #: Recorded caps: (first event, last event, timestamp).
         self.ranges: dict[StreamId, list[tuple[int, int, int]]] = {}
-        #: Caps still to be written. It may not be known yet whether this controller must write them.
+        #: Pending caps. It may not be known yet whether this controller is responsible for writing them.
         self.uncapped: dict[StreamId, list[facts_pb2.Admission]] = {}
 
     def put(self, domain: str, record: facts_pb2.Admission) -> StreamId:
@@ -108,12 +112,24 @@ class TimestampCaps:
         time_ms: int,
         clock: int,
     ) -> None:
-        """Remembers events of a received run that are ahead of both the commit's time and its clock."""
-        limit = max(clock, stamp_of(time_ms + MAX_AHEAD_MS))
-        ahead = [write.sequence for write in writes if write is not None and write.stamp > limit]
-        if not ahead:
+        """Adds a pending cap for any received events whose timestamps are in the future.
+
+        Args:
+            stream: The stream that the events belong to.
+            chain_hash: The chain hash at the end of the run.
+            writes: The run's decoded events.
+            time_ms: The wall-clock time of the receiving commit, in milliseconds since the epoch.
+            clock: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
+        """
+        limit = max(clock, ms_to_hlc(time_ms + MAX_AHEAD_MS))
+        future_sequences = [
+            write.sequence for write in writes if write is not None and write.stamp > limit
+        ]
+        if not future_sequences:
             return
-        self._add_waiting(stream, cap_of(stream, ahead, chain_hash, max(clock, stamp_of(time_ms))))
+        self._add_waiting(
+            stream, build_cap(stream, future_sequences, chain_hash, max(clock, ms_to_hlc(time_ms)))
+        )
 
     def note_copies(
         self,
@@ -122,42 +138,51 @@ class TimestampCaps:
         writes: Sequence[Write | None],
         commit: event_pb2.Commit,
     ) -> None:
-        """Remembers a move's copies that are ahead of their commit. A cap on the originals does not cover them."""
-        limit = max(commit.clock, stamp_of(commit.time_ms + MAX_AHEAD_MS))
+        """Adds a pending cap for events that a move copied with future timestamps.
+
+        A cap on the original events would not apply to the copies.
+
+        Args:
+            stream: The local stream that contains the copies.
+            chain_hash: The chain hash at the end of the run.
+            writes: The run's decoded events.
+            commit: The enclosing commit, whose time is used as the cap.
+        """
+        limit = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
         stamps = {
             write.sequence: write.stamp
             for write in writes
             if write is not None and write.stamp > limit and write.event().HasField("moved_from")
         }
         if stamps:
-            record = cap_of(
-                stream, list(stamps), chain_hash, max(commit.clock, stamp_of(commit.time_ms))
+            record = build_cap(
+                stream, list(stamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms))
             )
             record.copied_stamp = max(stamps.values())
             self._add_waiting(stream, record)
 
     def note_clock_set_back(
-        self, own: Mapping[StreamId, StreamState], commit: event_pb2.Commit
+        self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit
     ) -> None:
-        """Handles a commit whose clock went back.
+        """Updates the pending caps on local streams when a commit's clock is lower than the previous commit's.
 
-        Either own events of later commits were ahead, or the clock is behind now. Events made no later than the commit
-        were not ahead.
+        Either the clock used to be ahead or it is now behind, so events dated after the commit may need a cap. Events
+        dated at or before the commit do not.
         """
-        # The clock follows the parent's, which can be corrected before the own wall clock.
-        time_ms = min(commit.time_ms, wall_ms_of(commit.clock))
-        for stream, stream_state in own.items():
-            waiting = [
+        # The HLC follows the parent's clock, which may be corrected before the local wall clock is.
+        time_ms = min(commit.time_ms, hlc_to_ms(commit.clock))
+        for stream, stream_state in local_streams.items():
+            pending = [
                 record
                 for record in self.uncapped.pop(stream, ())
-                if uncapped_ms(stream_state, record) > time_ms
+                if original_time_ms(stream_state, record) > time_ms
             ]
-            if waiting:
-                self.uncapped[stream] = waiting
-        for stream, record in caps_ahead(own, time_ms):
-            waiting = self.uncapped.setdefault(stream, [])
-            if len(waiting) < MAX_UNCAPPED_PER_STREAM:
-                waiting.append(record)
+            if pending:
+                self.uncapped[stream] = pending
+        for stream, record in caps_for_future_events(local_streams, time_ms):
+            pending = self.uncapped.setdefault(stream, [])
+            if len(pending) < MAX_UNCAPPED_PER_STREAM:
+                pending.append(record)
 
     def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
         """Returns the write's timestamp, limited by all caps that cover it."""
@@ -171,29 +196,29 @@ class TimestampCaps:
         )
 
     def _add_waiting(self, stream: StreamId, record: facts_pb2.Admission) -> None:
-        waiting = self.uncapped.setdefault(stream, [])
-        if len(waiting) < MAX_UNCAPPED_PER_STREAM:
-            waiting.append(record)
+        pending = self.uncapped.setdefault(stream, [])
+        if len(pending) < MAX_UNCAPPED_PER_STREAM:
+            pending.append(record)
         else:
-            waiting[-1].last_sequence = record.last_sequence
-            waiting[-1].received_stamp = record.received_stamp
-            waiting[-1].copied_stamp = max(waiting[-1].copied_stamp, record.copied_stamp)
+            pending[-1].last_sequence = record.last_sequence
+            pending[-1].received_stamp = record.received_stamp
+            pending[-1].copied_stamp = max(pending[-1].copied_stamp, record.copied_stamp)
 
     def _settle(self, stream: StreamId, first: int, last: int, cap: int) -> None:
-        """Removes waiting entries that this cap covers with an equal or lower timestamp."""
-        waiting = self.uncapped.get(stream)
-        if waiting is None:
+        """Removes the pending caps that a recorded cap covers with an equal or lower timestamp."""
+        pending = self.uncapped.get(stream)
+        if pending is None:
             return
-        left = [
+        remaining = [
             record
-            for record in waiting
+            for record in pending
             if not (
                 first <= record.first_sequence
                 and record.last_sequence <= last
                 and cap <= record.received_stamp
             )
         ]
-        if left:
-            self.uncapped[stream] = left
+        if remaining:
+            self.uncapped[stream] = remaining
         else:
             del self.uncapped[stream]

@@ -1,1 +1,1 @@
-"""What a log keeps: checkpoints and retention."""
+"""Persistence for the replicated state: checkpoints and log compaction."""

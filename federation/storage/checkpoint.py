@@ -1,10 +1,11 @@
-"""Divides the state, except its table, into named parts for a store.
+"""Serializes the state, except for the subject table, into incremental checkpoints made of named parts.
 
-`federation.storage.restoring` rebuilds a state from them.
+`federation.storage.restoring` rebuilds a state from these parts. Data that grows with the log (stream indexes, cached
+requests and audit entries) is split into fixed-size parts, so a checkpoint rewrites only the last part and adds new
+ones.
 
-Data that grows with the log (positions of runs, requests, audit entries) is divided into parts that fill up one after
-another. So a checkpoint writes only the new parts and the last part again. Invariant: the restored parts and subjects,
-followed by the later commits, give the same state as a replay of the whole log.
+Invariant: restoring the parts and subjects and then applying the later commits produces the same state as replaying the
+whole log.
 """
 
 from __future__ import annotations
@@ -19,37 +20,37 @@ from federation.events.codec import dot_to_message, stream_to_message
 from federation.events.identifiers import Key, StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.streams import StreamState
-from federation.state.applied import Applied, AuditItem
+from federation.state.applied import AppliedCommit, AuditItem
 from federation.state.confirmations import Confirmations
-from federation.state.conflicts import DueConflict
-from federation.state.requests import RememberedRequests
-from federation.state.state import State
+from federation.state.conflicts import UnrecordedConflict
+from federation.state.requests import IdempotencyCache
+from federation.state.state import FederationState
 from federation.storage.stored_writes import pack_writes
 from souverix.internal.v1 import event_pb2, snapshot_pb2
 from souverix.v1 import signing_key_pb2
 
-#: Entries per part. Each checkpoint writes the last part again, about ten kilobytes on average.
+#: Entries per part. Each checkpoint rewrites the last part, which averages about 10 KB.
 RUNS_PER_PART = 512
 OFFSETS_PER_PART = 4_096
 REQUESTS_PER_PART = 256
 AUDITS_PER_PART = 64
 
 
-class Parts(NamedTuple):
+class CheckpointDelta(NamedTuple):
     """The changes since the previous checkpoint."""
 
     #: Encoded parts, by name.
     put: dict[str, bytes]
-    #: Parts that are copied but not encoded yet, by name. Any thread may encode them.
+    #: Functions that encode the remaining parts, by name. They work on copies, so they can run on any thread.
     encode: dict[str, Callable[[], bytes]]
     #: Names of parts that no longer exist.
     dropped: list[str]
 
 
 class CheckpointRecorder:
-    """Follows a state commit by commit and returns its changes."""
+    """Tracks changes to the state, and produces incremental checkpoints."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._numbers: dict[StreamId, int] = {}
         self._changed: set[StreamId] = set(state.streams)
@@ -71,8 +72,8 @@ class CheckpointRecorder:
         self._audits = 0
         self._audits_dropped = 0
 
-    def record_commit(self, applied: Applied) -> None:
-        """Records the changes of one commit after it was applied."""
+    def record_commit(self, applied: AppliedCommit) -> None:
+        """Marks the data that an applied commit changed as dirty."""
         self._changed |= applied.streams
         self._changed |= self._blocked
         self._blocked = frozenset(self._state.blocked)
@@ -82,7 +83,7 @@ class CheckpointRecorder:
             self._changed.update(stream for stream, _ in applied.quarantined)
 
     def is_stored(self, numbers: dict[StreamId, int]) -> None:
-        """Marks the state as stored after it was restored. `numbers` are the stream numbers in the parts' names."""
+        """Marks a freshly restored state as checkpointed. `numbers` maps streams to their numbers in part names."""
         state = self._state
         self._numbers = numbers
         self._changed.clear()
@@ -96,7 +97,7 @@ class CheckpointRecorder:
         }
         self._blocked = frozenset(state.blocked)
         self._authority_changed = self._evidence_changed = False
-        self._timestamp_caps = _timestamp_caps(state)
+        self._timestamp_caps = _encode_timestamp_caps(state)
         self._offsets = len(state.control_offsets)
         self._records = state.conflicts.records_seen
         self._due = {i: _value_counts(due) for i, due in state.conflicts.due.items()}
@@ -109,10 +110,10 @@ class CheckpointRecorder:
         self._audits = state.audits_seen
         self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_PER_PART
 
-    def changed(self) -> Parts:
-        """Returns the changes since the last call."""
+    def changed(self) -> CheckpointDelta:
+        """Returns the parts that have changed since the previous call."""
         state = self._state
-        parts = Parts({}, {}, [])
+        parts = CheckpointDelta({}, {}, [])
         position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
         parts.put["position"] = position.SerializeToString()
         for stream in self._changed:
@@ -121,20 +122,20 @@ class CheckpointRecorder:
                 self._put_stream(parts, stream, stream_state)
         self._changed.clear()
         if self._authority_changed:
-            # A new decision can change the evidence.
+            # A new decision may have discarded a rejected run.
             self._evidence_changed = self._evidence_changed or bool(state.evidence)
-            parts.put["authority"] = _authorities(state)
+            parts.put["authority"] = _encode_authorities(state)
         if self._evidence_changed:
-            parts.put["evidence"] = _evidence(state)
+            parts.put["evidence"] = _encode_evidence(state)
         self._authority_changed = self._evidence_changed = False
-        timestamp_caps = _timestamp_caps(state)
+        timestamp_caps = _encode_timestamp_caps(state)
         if timestamp_caps != self._timestamp_caps:
             self._timestamp_caps = parts.put["admissions"] = timestamp_caps
         self._put_control_offsets(parts)
         self._put_conflicts(parts)
         if state.confirmations.changes != self._confirmations:
             self._confirmations = state.confirmations.changes
-            parts.put["confirmations"] = _confirmations(state.confirmations)
+            parts.put["confirmations"] = _encode_confirmations(state.confirmations)
         if state.lost_changes != self._lost_changes:
             self._lost_changes = set(state.lost_changes)
             subjects = [
@@ -149,7 +150,9 @@ class CheckpointRecorder:
         self._put_audits(parts)
         return parts
 
-    def _put_stream(self, parts: Parts, stream: StreamId, stream_state: StreamState) -> None:
+    def _put_stream(
+        self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState
+    ) -> None:
         number = self._numbers.setdefault(stream, len(self._numbers))
         parts.put[f"stream/{number:08}"] = snapshot_pb2.StoredPosition(
             stream=stream_to_message(stream),
@@ -173,18 +176,18 @@ class CheckpointRecorder:
         for first in _part_starts(self._indexed.get(stream, 0), end, RUNS_PER_PART):
             columns = stream_state.index.columns(first, min(end, first + RUNS_PER_PART))
             name = f"index/{number:08}/{first:012}"
-            parts.encode[name] = partial(_index_part, stream, first, columns)
+            parts.encode[name] = partial(_encode_index_part, stream, first, columns)
         self._indexed[stream] = end
 
     def _put_waiting(
-        self, parts: Parts, stream: StreamId, stream_state: StreamState, number: int
+        self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState, number: int
     ) -> None:
-        before = self._waiting.pop(stream, set())
-        if not stream_state.waiting and not before:
+        stored_sequences = self._waiting.pop(stream, set())
+        if not stream_state.waiting and not stored_sequences:
             return
-        now = {run.seal.sequence: run for run in stream_state.waiting}
-        for sequence, run in now.items():
-            if sequence not in before:
+        waiting_runs = {run.seal.sequence: run for run in stream_state.waiting}
+        for sequence, run in waiting_runs.items():
+            if sequence not in stored_sequences:
                 parts.put[f"waiting/{number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
                     stream=stream_to_message(stream),
                     seal=run.seal,
@@ -192,11 +195,13 @@ class CheckpointRecorder:
                     verified=run.verified,
                     follows=run.follows,
                 ).SerializeToString()
-        parts.dropped.extend(f"waiting/{number:08}/{s:012}" for s in before - now.keys())
-        if now:
-            self._waiting[stream] = set(now)
+        parts.dropped.extend(
+            f"waiting/{number:08}/{s:012}" for s in stored_sequences - waiting_runs.keys()
+        )
+        if waiting_runs:
+            self._waiting[stream] = set(waiting_runs)
 
-    def _put_control_offsets(self, parts: Parts) -> None:
+    def _put_control_offsets(self, parts: CheckpointDelta) -> None:
         offsets = self._state.control_offsets
         for first in _part_starts(self._offsets, len(offsets), OFFSETS_PER_PART):
             parts.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
@@ -204,73 +209,79 @@ class CheckpointRecorder:
             ).SerializeToString()
         self._offsets = len(offsets)
 
-    def _put_conflicts(self, parts: Parts) -> None:
+    def _put_conflicts(self, parts: CheckpointDelta) -> None:
         conflicts = self._state.conflicts
-        fresh = conflicts.records_seen - self._records
-        for conflict_id in islice(reversed(conflicts.recorded), fresh):
+        new_record_count = conflicts.records_seen - self._records
+        for conflict_id in islice(reversed(conflicts.recorded), new_record_count):
             key, write = conflicts.recorded[conflict_id]
             parts.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
                 key=_conflict_key(conflict_id, key), record=pack_writes([write])
             ).SerializeToString()
         self._records = conflicts.records_seen
-        now = {conflict_id: _value_counts(due) for conflict_id, due in conflicts.due.items()}
-        if now != self._due:
-            for conflict_id, counts in now.items():
+        value_counts = {
+            conflict_id: _value_counts(conflict) for conflict_id, conflict in conflicts.due.items()
+        }
+        if value_counts != self._due:
+            for conflict_id, counts in value_counts.items():
                 if self._due.get(conflict_id) != counts:
-                    parts.put[f"due/{conflict_id}"] = _due_part(conflicts.due[conflict_id])
-            parts.dropped.extend(f"due/{i}" for i in self._due.keys() - now.keys())
-            self._due = now
+                    parts.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(
+                        conflicts.due[conflict_id]
+                    )
+            parts.dropped.extend(f"due/{i}" for i in self._due.keys() - value_counts.keys())
+            self._due = value_counts
         if conflicts.open_keys != self._open:
             self._open = dict(conflicts.open_keys)
             keys = [_conflict_key(i, key) for key, i in self._open.items()]
             parts.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
 
-    def _put_requests(self, parts: Parts) -> None:
+    def _put_requests(self, parts: CheckpointDelta) -> None:
         requests = self._state.requests
         if requests.seen == self._requests:
             return
-        begin = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.forgotten)
-        entries = requests.packed(requests.seen - begin)
-        for first, end in _part_ranges(begin, requests.seen, REQUESTS_PER_PART):
-            batch = entries[first - begin : end - begin]
+        start = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.forgotten)
+        entries = requests.packed(requests.seen - start)
+        for first, end in _part_ranges(start, requests.seen, REQUESTS_PER_PART):
+            batch = entries[first - start : end - start]
             name = f"requests/{first // REQUESTS_PER_PART:012}"
-            parts.encode[name] = partial(_requests_part, requests, first, batch)
+            parts.encode[name] = partial(_encode_requests_part, requests, first, batch)
         self._requests = requests.seen
-        gone = requests.forgotten // REQUESTS_PER_PART
-        parts.dropped.extend(f"requests/{n:012}" for n in range(self._requests_dropped, gone))
-        self._requests_dropped = gone
+        evicted_parts = requests.forgotten // REQUESTS_PER_PART
+        parts.dropped.extend(
+            f"requests/{n:012}" for n in range(self._requests_dropped, evicted_parts)
+        )
+        self._requests_dropped = evicted_parts
 
-    def _put_audits(self, parts: Parts) -> None:
-        seen, audits = self._state.audits_seen, self._state.audits
-        if seen == self._audits:
+    def _put_audits(self, parts: CheckpointDelta) -> None:
+        total_count, audits = self._state.audits_seen, self._state.audits
+        if total_count == self._audits:
             return
-        forgotten = seen - len(audits)
-        begin = max(self._audits // AUDITS_PER_PART * AUDITS_PER_PART, forgotten)
-        entries = [*islice(reversed(audits), seen - begin)][::-1]
-        for first, end in _part_ranges(begin, seen, AUDITS_PER_PART):
-            batch = entries[first - begin : end - begin]
+        evicted_count = total_count - len(audits)
+        start = max(self._audits // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count)
+        entries = [*islice(reversed(audits), total_count - start)][::-1]
+        for first, end in _part_ranges(start, total_count, AUDITS_PER_PART):
+            batch = entries[first - start : end - start]
             name = f"audit/{first // AUDITS_PER_PART:012}"
-            parts.encode[name] = partial(_audit_part, first, batch)
-        self._audits = seen
-        gone = forgotten // AUDITS_PER_PART
-        parts.dropped.extend(f"audit/{n:012}" for n in range(self._audits_dropped, gone))
-        self._audits_dropped = gone
+            parts.encode[name] = partial(_encode_audit_part, first, batch)
+        self._audits = total_count
+        evicted_parts = evicted_count // AUDITS_PER_PART
+        parts.dropped.extend(f"audit/{n:012}" for n in range(self._audits_dropped, evicted_parts))
+        self._audits_dropped = evicted_parts
 
 
 def _part_starts(written: int, end: int, size: int) -> range:
-    """Returns the first positions of the parts that hold the entries from `written` to `end`."""
+    """Returns the start indexes of the parts that contain the entries from `written` to `end`."""
     return range(written // size * size, end, size) if end > written else range(0)
 
 
-def _part_ranges(begin: int, end: int, size: int) -> Iterator[tuple[int, int]]:
-    """Splits the range from `begin` to `end` at multiples of `size`."""
-    while begin < end:
-        cut = min(end, (begin // size + 1) * size)
-        yield begin, cut
-        begin = cut
+def _part_ranges(start: int, end: int, size: int) -> Iterator[tuple[int, int]]:
+    """Splits the range from `start` to `end` at multiples of `size`."""
+    while start < end:
+        part_end = min(end, (start // size + 1) * size)
+        yield start, part_end
+        start = part_end
 
 
-def _number(numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int:
+def _intern_stream(numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int:
     number = numbers.get(stream)
     if number is None:
         number = numbers[stream] = len(numbers)
@@ -278,7 +289,7 @@ def _number(numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int
     return number
 
 
-def _index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) -> bytes:
+def _encode_index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) -> bytes:
     last, offset, time_ms, stamp, *counts = columns
     return snapshot_pb2.StreamIndexPart(
         stream=stream_to_message(stream),
@@ -287,12 +298,12 @@ def _index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) 
         offset=offset,
         time_ms=time_ms,
         stamp=stamp,
-        counts=[snapshot_pb2.RunningCounts(events=each) for each in counts],
+        counts=[snapshot_pb2.RunningCounts(events=column) for column in counts],
     ).SerializeToString()
 
 
-def _requests_part(
-    requests: RememberedRequests, first: int, entries: Sequence[tuple[bytes, bytes]]
+def _encode_requests_part(
+    requests: IdempotencyCache, first: int, entries: Sequence[tuple[bytes, bytes]]
 ) -> bytes:
     part = snapshot_pb2.RequestsPart(first=first)
     numbers: dict[StreamId, int] = {}
@@ -302,7 +313,7 @@ def _requests_part(
             digest=digest,
             subject=outcome.subject,
             aspect=outcome.aspect,
-            stream=_number(numbers, part.streams, outcome.stream),
+            stream=_intern_stream(numbers, part.streams, outcome.stream),
             sequence=outcome.sequence,
             offset=outcome.offset,
             request_digest=outcome.request_digest,
@@ -310,16 +321,16 @@ def _requests_part(
     return part.SerializeToString()
 
 
-def _audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
+def _encode_audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
     part = snapshot_pb2.AuditPart(first=first)
     numbers: dict[StreamId, int] = {}
     for stream, sequence, raw in entries:
-        number = _number(numbers, part.streams, stream)
+        number = _intern_stream(numbers, part.streams, stream)
         part.entries.add(origin=number, sequence=sequence, event=raw)
     return part.SerializeToString()
 
 
-def _authorities(state: State) -> bytes:
+def _encode_authorities(state: FederationState) -> bytes:
     return snapshot_pb2.Authorities(
         records=[*state.authority.records.values(), *state.authority.retired.values()],
         retirements=sorted(state.authority.retirements),
@@ -327,40 +338,42 @@ def _authorities(state: State) -> bytes:
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
         successions=state.keys.successions(),
-        bounds=_bounds(state.validity.discovered),
-        foreknown=_bounds(state.validity.preloaded),
-        # Only the log tells which events must be appended again.
+        bounds=_invalidations_to_message(state.validity.discovered),
+        foreknown=_invalidations_to_message(state.validity.preloaded),
+        # The reappend queue is not checkpointed, and can be recovered only by replaying the log.
         outdated=state.validity.needs_rebuild or bool(state.reappending),
         root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
         genesis_hash=state.keys.roots.genesis_hash,
     ).SerializeToString()
 
 
-def _bounds(known: KnownInvalidations) -> snapshot_pb2.Bounds:
+def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2.Bounds:
     return snapshot_pb2.Bounds(
-        sealed=known.bodies(STREAM_SEALED),
-        decisions=known.bodies(RUN_DECISION),
-        successions=known.bodies(KEY_SUCCESSION),
-        contradicted=[stream_to_message(stream) for stream in sorted(known.contradicted)],
+        sealed=invalidations.bodies(STREAM_SEALED),
+        decisions=invalidations.bodies(RUN_DECISION),
+        successions=invalidations.bodies(KEY_SUCCESSION),
+        contradicted=[stream_to_message(stream) for stream in sorted(invalidations.contradicted)],
         truncations=[
             snapshot_pb2.LoggedTruncation(
-                offset=each.offset,
+                offset=truncation.offset,
                 truncation=event_pb2.Truncation(
-                    stream=stream_to_message(each.stream),
-                    last_sequence=each.last_sequence,
-                    dropped_sequence=each.dropped_sequence,
-                    dropped_hash=each.dropped_hash,
-                    adopted_offset=each.adopted_offset,
+                    stream=stream_to_message(truncation.stream),
+                    last_sequence=truncation.last_sequence,
+                    dropped_sequence=truncation.dropped_sequence,
+                    dropped_hash=truncation.dropped_hash,
+                    adopted_offset=truncation.adopted_offset,
                 ),
-                incarnation=each.incarnation,
-                peer=each.peer,
+                incarnation=truncation.incarnation,
+                peer=truncation.peer,
             )
-            for each in sorted(known.truncations, key=lambda each: (each.offset, each.stream))
+            for truncation in sorted(
+                invalidations.truncations, key=lambda entry: (entry.offset, entry.stream)
+            )
         ],
     )
 
 
-def _evidence(state: State) -> bytes:
+def _encode_evidence(state: FederationState) -> bytes:
     return snapshot_pb2.AllEvidence(
         streams=[
             snapshot_pb2.Evidence(stream=stream_to_message(stream), runs=runs.values())
@@ -369,7 +382,7 @@ def _evidence(state: State) -> bytes:
     ).SerializeToString()
 
 
-def _confirmations(confirmations: Confirmations) -> bytes:
+def _encode_confirmations(confirmations: Confirmations) -> bytes:
     return snapshot_pb2.Confirmations(
         streams=[
             snapshot_pb2.ConfirmedStream(
@@ -377,9 +390,9 @@ def _confirmations(confirmations: Confirmations) -> bytes:
                 reached=confirmations.reached.get(stream, 0),
                 waiting=[
                     snapshot_pb2.UnconfirmedWrite(
-                        subject=key.subject, aspect=key.aspect, sequence=number
+                        subject=key.subject, aspect=key.aspect, sequence=sequence
                     )
-                    for key, number in confirmations.waiting.get(stream, {}).items()
+                    for key, sequence in confirmations.waiting.get(stream, {}).items()
                 ],
             )
             for stream in sorted(confirmations.reached.keys() | confirmations.waiting.keys())
@@ -387,7 +400,7 @@ def _confirmations(confirmations: Confirmations) -> bytes:
     ).SerializeToString()
 
 
-def _timestamp_caps(state: State) -> bytes:
+def _encode_timestamp_caps(state: FederationState) -> bytes:
     ranges, uncapped = state.timestamp_caps.ranges, state.timestamp_caps.uncapped
     stored = snapshot_pb2.AllAdmissions()
     for stream in dict.fromkeys([*ranges, *uncapped]):
@@ -404,15 +417,15 @@ def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
     )
 
 
-def _value_counts(due: DueConflict) -> tuple[int, int]:
-    """Returns the number of values of an unrecorded conflict. It grows with each new value."""
-    return len(due.siblings), len(due.gone)
+def _value_counts(conflict: UnrecordedConflict) -> tuple[int, int]:
+    """Returns a conflict's numbers of received and unavailable values, which are used to detect changes."""
+    return len(conflict.siblings), len(conflict.gone)
 
 
-def _due_part(due: DueConflict) -> bytes:
+def _encode_unrecorded_conflict(conflict: UnrecordedConflict) -> bytes:
     return snapshot_pb2.DueConflict(
-        key=_conflict_key(due.conflict_id, due.key),
-        dots=[dot_to_message(dot) for dot in due.dots],
-        siblings=pack_writes(due.siblings.values()),
-        gone=[dot_to_message(dot) for dot in sorted(due.gone)],
+        key=_conflict_key(conflict.conflict_id, conflict.key),
+        dots=[dot_to_message(dot) for dot in conflict.dots],
+        siblings=pack_writes(conflict.siblings.values()),
+        gone=[dot_to_message(dot) for dot in sorted(conflict.gone)],
     ).SerializeToString()

@@ -1,6 +1,6 @@
-"""Restores a state from the parts of a checkpoint that `federation.storage.checkpoint` wrote.
+"""Restores the state from a checkpoint written by `federation.storage.checkpoint`.
 
-The store restores the subjects of the table. Everything else is restored here.
+The subject table is not included, because the store restores it separately.
 """
 
 from __future__ import annotations
@@ -12,30 +12,34 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
 from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
-from federation.events.codec import aspect_named, stream_from_message
+from federation.events.codec import aspect_by_name, stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import Truncation
 from federation.state.applied import AuditItem
-from federation.state.conflicts import DueConflict
+from federation.state.conflicts import UnrecordedConflict
 from federation.state.requests import RequestOutcome
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.storage.stored_writes import unpack_writes
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import authority_pb2
 
 
-def restore(state: State, parts: Mapping[str, bytes]) -> dict[StreamId, int]:
-    """Fills a new state and returns the stream numbers used in the parts' names. Raises `CorruptStore`."""
+def restore(state: FederationState, parts: Mapping[str, bytes]) -> dict[StreamId, int]:
+    """Loads a checkpoint into a new state, and returns the stream numbers used in part names.
+
+    Raises:
+        CorruptStore: If a part is missing or unreadable.
+    """
     try:
         return _Restorer(state, parts).run()
     except (DecodeError, InvalidWrite, KeyError, ValueError, IndexError) as error:
-        raise CorruptStore(f"a part of the checkpoint cannot be read: {error}") from error
+        raise CorruptStore(f"failed to read checkpoint: {error}") from error
 
 
 class _Restorer:
-    def __init__(self, state: State, parts: Mapping[str, bytes]) -> None:
+    def __init__(self, state: FederationState, parts: Mapping[str, bytes]) -> None:
         self._state = state
         self._parts = parts
         self._kinds: dict[str, list[str]] = {}
@@ -51,8 +55,10 @@ class _Restorer:
         for part in self._each("index", snapshot_pb2.StreamIndexPart):
             index = state.streams[stream_from_message(part.stream)].index
             if len(index) != part.first:
-                raise CorruptStore(f"runs from {part.first} follow {len(index)} of a stream")
-            counts = (each.events for each in part.counts)
+                raise CorruptStore(
+                    f"checkpoint has a corrupt stream index: expected run {len(index)}, got run {part.first}"
+                )
+            counts = (column.events for column in part.counts)
             index.extend([part.last_sequence, part.offset, part.time_ms, part.stamp, *counts])
         for part in self._each("control", snapshot_pb2.ControlOffsetsPart):
             state.control_offsets.extend(part.offsets)
@@ -60,17 +66,17 @@ class _Restorer:
         self._conflicts()
         self._confirmations()
         for lost in self._each("lost", snapshot_pb2.LostChanges):
-            state.lost_changes.update((each.domain, each.subject) for each in lost.subjects)
+            state.lost_changes.update((entry.domain, entry.subject) for entry in lost.subjects)
         for dropped in self._each("dropped", snapshot_pb2.AllDroppedEvents):
             state.dropped.restore(dropped)
         self._requests()
         self._audits()
         return numbers
 
-    def _each(self, kind: str, message: Any) -> Iterable[Any]:
-        """Returns the parts of one kind, in the order of their names."""
+    def _each(self, kind: str, message_type: Any) -> Iterable[Any]:
+        """Parses and yields the parts of one kind, sorted by name."""
         for name in self._kinds.get(kind, ()):
-            yield message.FromString(self._parts[name])
+            yield message_type.FromString(self._parts[name])
 
     def _authorities(self) -> None:
         state = self._state
@@ -90,8 +96,10 @@ class _Restorer:
                 state.keys.put(grant)
             for succession in part.successions:
                 state.keys.succeed(succession)
-            state.validity.preload(_bounds(part.foreknown))
-            state.validity.restore(_bounds(part.bounds), needs_rebuild=part.outdated)
+            state.validity.preload(_invalidations_from_message(part.foreknown))
+            state.validity.restore(
+                _invalidations_from_message(part.bounds), needs_rebuild=part.outdated
+            )
 
     def _streams(self) -> dict[StreamId, int]:
         state = self._state
@@ -106,17 +114,17 @@ class _Restorer:
                 part.applied,
                 waiting_reason=part.waiting_reason,
                 quarantine_reason=part.quarantine_reason,
-                keys=[(each.first_sequence, each.key_id) for each in part.keys],
-                skipped=[(each.first_sequence, each.last_sequence) for each in part.skipped],
+                keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
+                skipped=[(span.first_sequence, span.last_sequence) for span in part.skipped],
             )
             if part.blocked:
                 state.blocked.add(stream)
         for run in self._each("waiting", snapshot_pb2.WaitingRun):
             self._wait(run)
         for part in self._each("evidence", snapshot_pb2.AllEvidence):
-            for each in part.streams:
-                runs = {run.chain_hash: run for run in each.runs}
-                state.evidence[stream_from_message(each.stream)] = runs
+            for evidence in part.streams:
+                runs = {run.chain_hash: run for run in evidence.runs}
+                state.evidence[stream_from_message(evidence.stream)] = runs
         return numbers
 
     def _wait(self, run: snapshot_pb2.WaitingRun) -> None:
@@ -131,13 +139,13 @@ class _Restorer:
 
     def _timestamp_caps(self) -> None:
         timestamp_caps = self._state.timestamp_caps
-        for every in self._each("admissions", snapshot_pb2.AllAdmissions):
-            for part in every.streams:
+        for all_caps in self._each("admissions", snapshot_pb2.AllAdmissions):
+            for part in all_caps.streams:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
                     timestamp_caps.ranges[stream] = [
-                        (each.first_sequence, each.last_sequence, each.received_stamp)
-                        for each in part.ranges
+                        (cap.first_sequence, cap.last_sequence, cap.received_stamp)
+                        for cap in part.ranges
                     ]
                 if part.unadmitted:
                     timestamp_caps.uncapped[stream] = list(part.unadmitted)
@@ -148,15 +156,15 @@ class _Restorer:
             [write] = unpack_writes(part.record, decoder)
             conflicts.add_record(
                 part.key.conflict_id,
-                _key(part.key),
+                _key_from_message(part.key),
                 write,
                 self._dots(write.body_as(CONFLICT).siblings),
             )
         for part in self._each("due", snapshot_pb2.DueConflict):
             siblings = unpack_writes(part.siblings, decoder)
             conflicts.restore_due(
-                DueConflict(
-                    _key(part.key),
+                UnrecordedConflict(
+                    _key_from_message(part.key),
                     part.key.conflict_id,
                     self._dots(part.dots),
                     {write.dot: write for write in siblings},
@@ -165,19 +173,21 @@ class _Restorer:
             )
         for part in self._each("open", snapshot_pb2.OpenConflicts):
             for key in part.keys:
-                conflicts.open_keys[_key(key)] = key.conflict_id
+                conflicts.open_keys[_key_from_message(key)] = key.conflict_id
 
     def _confirmations(self) -> None:
         confirmations = self._state.confirmations
-        for every in self._each("confirmations", snapshot_pb2.Confirmations):
-            for part in every.streams:
+        for all_confirmations in self._each("confirmations", snapshot_pb2.Confirmations):
+            for part in all_confirmations.streams:
                 stream = stream_from_message(part.stream)
                 if part.reached:
                     confirmations.reached[stream] = part.reached
                 if part.waiting:
                     confirmations.waiting[stream] = {
-                        Key(stream.domain, each.subject, aspect_named(each.aspect)): each.sequence
-                        for each in part.waiting
+                        Key(
+                            stream.domain, write.subject, aspect_by_name(write.aspect)
+                        ): write.sequence
+                        for write in part.waiting
                     }
 
     def _requests(self) -> None:
@@ -186,17 +196,17 @@ class _Restorer:
             if not requests.seen:
                 requests.forgotten = part.first
             streams = [stream_from_message(stream) for stream in part.streams]
-            for each in part.requests:
-                stream = streams[each.stream]
+            for request in part.requests:
+                stream = streams[request.stream]
                 outcome = RequestOutcome(
-                    each.subject,
-                    each.aspect,
+                    request.subject,
+                    request.aspect,
                     stream,
-                    each.sequence,
-                    each.offset,
-                    each.request_digest,
+                    request.sequence,
+                    request.offset,
+                    request.request_digest,
                 )
-                requests.restore(each.digest, outcome)
+                requests.restore(request.digest, outcome)
 
     def _audits(self) -> None:
         state = self._state
@@ -204,8 +214,8 @@ class _Restorer:
             if not state.audits:
                 state.audits_seen = part.first
             streams = [stream_from_message(stream) for stream in part.streams]
-            for each in part.entries:
-                state.audits.append(AuditItem(streams[each.origin], each.sequence, each.event))
+            for entry in part.entries:
+                state.audits.append(AuditItem(streams[entry.origin], entry.sequence, entry.event))
             state.audits_seen += len(part.entries)
 
     def _dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
@@ -213,31 +223,33 @@ class _Restorer:
         return tuple(Dot(origin(m.controller, m.incarnation), m.sequence) for m in messages)
 
 
-def _bounds(part: snapshot_pb2.Bounds) -> KnownInvalidations:
-    known = KnownInvalidations()
+def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations:
+    invalidations = KnownInvalidations()
     for aspect, bodies in (
         (STREAM_SEALED, part.sealed),
         (RUN_DECISION, part.decisions),
         (KEY_SUCCESSION, part.successions),
     ):
         for body in bodies:
-            known.add(aspect, body.SerializeToString(deterministic=True))
-    known.contradicted.update(stream_from_message(stream) for stream in part.contradicted)
-    known.truncations.update(
+            invalidations.add(aspect, body.SerializeToString(deterministic=True))
+    invalidations.contradicted.update(stream_from_message(stream) for stream in part.contradicted)
+    invalidations.truncations.update(
         Truncation(
-            each.offset,
-            stream_from_message(each.truncation.stream),
-            each.truncation.last_sequence,
-            each.truncation.dropped_sequence,
-            each.truncation.dropped_hash,
-            each.incarnation,
-            each.peer,
-            each.truncation.adopted_offset if each.truncation.HasField("adopted_offset") else None,
+            entry.offset,
+            stream_from_message(entry.truncation.stream),
+            entry.truncation.last_sequence,
+            entry.truncation.dropped_sequence,
+            entry.truncation.dropped_hash,
+            entry.incarnation,
+            entry.peer,
+            entry.truncation.adopted_offset
+            if entry.truncation.HasField("adopted_offset")
+            else None,
         )
-        for each in part.truncations
+        for entry in part.truncations
     )
-    return known
+    return invalidations
 
 
-def _key(key: snapshot_pb2.ConflictKey) -> Key:
-    return Key(key.domain, key.subject, aspect_named(key.aspect))
+def _key_from_message(key: snapshot_pb2.ConflictKey) -> Key:
+    return Key(key.domain, key.subject, aspect_by_name(key.aspect))

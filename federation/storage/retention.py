@@ -1,11 +1,23 @@
-"""Removes old events whose values were replaced long ago, so that a log need not grow for ever.
+"""Compacts the event log by removing events that were superseded before the retention cutoff.
 
-A removed event leaves an empty entry in its run, so event numbers stay as they are. Every value that was current at any
-time since the cutoff stays, and so do all events of the lanes control and audit. So a replay of the shortened log gives
-the same state, and a peer that was away for longer than the history gets the present values and what followed.
+Invariant: compaction keeps every value that was current at any time since the cutoff, and every control and audit
+event. Replaying a compacted log therefore produces the same current values, and a peer that was offline for longer than
+the retention period still catches up.
 
-The hash of a removed event cannot be computed any more. A run without some of its events is therefore proved only by
-its seal, which its writer made, and by the controller that removed them (see `federation.writes.receipt`).
+For example, with four writes to one key and the cutoff on day 10:
+
+    event  day  result
+    1      2    removed: superseded by event 2 before the cutoff
+    2      6    kept: it was the current value at the cutoff
+    3      12   kept: written after the cutoff
+    4      15   kept: the current value
+
+A removed event leaves an empty placeholder in its run, so sequence numbers do not change. Its hash can no longer be
+computed, however, so a receiver can verify a compacted run's seal but must trust the sender for the remaining events.
+`federation.writes.receipt` restricts who may send such runs.
+
+The approach resembles Kafka's log compaction, which also keeps the latest value per key and preserves offsets. The
+handling of causal contexts and seals is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -15,30 +27,31 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import REMOVED, SHORTENED_LANES
-from federation.events.codec import aspect_in, stream_from_message
+from federation.events.chain import COMPACTABLE_LANES, REMOVED
+from federation.events.codec import event_aspect, stream_from_message
 from federation.events.identifiers import Aspect, Origin, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
-#: Largest number of events in a joined run, so that it stays far below the largest run that a peer accepts.
+#: Maximum number of events in a joined run. It keeps the run far below the size that peers accept.
 MAX_JOINED_EVENTS = 50_000
 
-#: Tells whether an event is older than its history is kept. Gets its aspect, and when it was committed, in milliseconds
-#: since the epoch.
-IsOld = Callable[[StreamId, event_pb2.Event, Aspect, int], bool]
+#: Returns whether an event is past its retention period, given its stream, message, aspect, and commit time in
+#: milliseconds since the epoch.
+IsExpired = Callable[[StreamId, event_pb2.Event, Aspect, int], bool]
 
 
-def may_shorten(state: State, own_domain: str, stream: StreamId) -> bool:
-    """Tells whether old events of a stream can be removed from a log.
+def can_compact(state: FederationState, own_domain: str, stream: StreamId) -> bool:
+    """Returns whether a stream can be compacted.
 
-    All its events must have taken effect, and nothing known so far may limit or replace them. Streams of the domains
-    above stay complete: the controllers there would not accept what is left of them (see `federation.writes.receipt`).
+    The stream must be fully applied, and unaffected by revocations, decisions and truncations. Streams of ancestor
+    domains are never compacted, because upstream controllers would reject the compacted runs (see
+    `federation.writes.receipt`).
     """
     stream_state, validity = state.streams.get(stream), state.validity
     return (
         stream_state is not None
-        and stream.lane in SHORTENED_LANES
+        and stream.lane in COMPACTABLE_LANES
         and state.authority.is_within(stream.domain, own_domain)
         and stream_state.applied == stream_state.received
         and not stream_state.skipped
@@ -47,49 +60,50 @@ def may_shorten(state: State, own_domain: str, stream: StreamId) -> bool:
     )
 
 
-class Superseded:
-    """Finds the events of consecutive commits that later events among them have replaced.
+class SupersededEventFinder:
+    """Finds the events that compaction can remove from a range of commits.
 
-    Give it the commits from the last to the first one. An event can go if the one that replaced it is old, too: then no
-    value is lost that was current at some time since the cutoff.
+    Scan the commits from newest to oldest. An event is removable only if the event that superseded it has also expired,
+    which preserves every value that was current since the cutoff.
     """
 
-    def __init__(self, may_shorten: Callable[[StreamId], bool], is_old: IsOld) -> None:
-        self._may_shorten = may_shorten
-        self._is_old = is_old
-        #: For each domain, subject, aspect and origin, the last event that an old event later in the log had seen.
+    def __init__(self, is_compactable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
+        self._may_shorten = is_compactable
+        self._is_old = is_expired
+        #: For each (domain, subject, aspect, origin), the highest sequence number superseded by an expired event.
         self._seen: dict[tuple[str, str, Aspect, Origin], int] = {}
-        #: The numbers of the events that can go, by stream.
+        #: Sequence numbers of the removable events, by stream.
         self.events: dict[StreamId, set[int]] = {}
 
     def scan(self, commit: event_pb2.Commit) -> None:
-        """Handles the next commit towards the beginning of the log."""
+        """Scans one commit. Commits must be passed in reverse log order."""
         for run in reversed(commit.runs):
             stream = stream_from_message(run.stream)
             if self._may_shorten(stream):
                 self._scan_run(stream, run, commit.time_ms)
 
     def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
-        """Reads only what is needed of each event, because there are millions."""
+        """Scans a run in reverse. Reads only the necessary fields, because a log can have millions of events."""
         try:
             events = event_pb2.RunEvents.FromString(run.SerializeToString()).events
         except DecodeError:
-            return  # Without the invalid event, nobody can tell what the others replaced.
+            # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
+            return
         domain, writer, seen = stream.domain, stream.origin, self._seen
         for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
             try:
-                aspect = aspect_in(stream, event)
+                aspect = event_aspect(stream, event)
             except InvalidWrite:
                 continue
             if aspect is None or not self._is_old(stream, event, aspect, time_ms):
                 continue
             subject = event.subject
             register = (domain, subject, aspect, writer)
-            last = seen.get(register, 0)
-            if sequence <= last and not (event.resolves or event.unconfirmed):
-                # A resolution says more than its value, and an unconfirmed event waits for its master.
+            superseded_up_to = seen.get(register, 0)
+            if sequence <= superseded_up_to and not (event.resolves or event.unconfirmed):
+                # Conflict resolutions and unconfirmed writes are kept, because they matter even when superseded.
                 self.events.setdefault(stream, set()).add(sequence)
-            if event.own_seen > last:
+            if event.own_seen > superseded_up_to:
                 seen[register] = event.own_seen
             for dot in event.context:
                 register = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
@@ -97,40 +111,40 @@ class Superseded:
                     seen[register] = dot.sequence
 
 
-def shorten(
+def compact_commits(
     commits: Iterable[event_pb2.Commit], superseded: Mapping[StreamId, Collection[int]]
 ) -> list[event_pb2.Commit]:
-    """Returns consecutive commits without the superseded events, by stream and number.
+    """Returns consecutive commits with the `superseded` events (sequence numbers by stream) removed.
 
-    A run of which nothing is left is joined to the next one of its stream that lacks events, too. So a commit may have
-    no runs at all. Every event that stays is still in its commit.
+    A run that becomes empty is joined to the stream's next run if that run is also compacted, so a commit may end up
+    with no runs. Retained events stay in their original commits.
     """
-    left: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
-    #: For each stream, where its last run stands, if nothing is left of it.
-    empty: dict[StreamId, tuple[list[event_pb2.Run | None], int]] = {}
+    compacted_commits: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
+    #: The location (run list and index) of each stream's latest run, if that run is now empty.
+    empty_runs: dict[StreamId, tuple[list[event_pb2.Run | None], int]] = {}
     for commit in commits:
         runs: list[event_pb2.Run | None] = []
         for run in commit.runs:
             stream = stream_from_message(run.stream)
-            remaining = _without(run, superseded.get(stream, ()))
-            before = empty.pop(stream, None)
-            if before is not None:
-                earlier, at = before
-                joined = _joined(earlier[at], remaining)
+            compacted_run = _remove_events(run, superseded.get(stream, ()))
+            empty_location = empty_runs.pop(stream, None)
+            if empty_location is not None:
+                earlier_runs, index = empty_location
+                joined = _join_runs(earlier_runs[index], compacted_run)
                 if joined is not None:
-                    earlier[at], remaining = None, joined
-            if not any(remaining.events):
-                empty[stream] = runs, len(runs)
-            runs.append(remaining)
-        left.append((commit, runs))
-    return [_with_runs(commit, runs) for commit, runs in left]
+                    earlier_runs[index], compacted_run = None, joined
+            if not any(compacted_run.events):
+                empty_runs[stream] = runs, len(runs)
+            runs.append(compacted_run)
+        compacted_commits.append((commit, runs))
+    return [_with_runs(commit, runs) for commit, runs in compacted_commits]
 
 
-def _without(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:
-    """Returns a run without some of its events."""
+def _remove_events(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:
+    """Returns the run with its superseded events replaced by placeholders."""
     first, events = run.first_sequence, run.events
     remaining = [
-        REMOVED if number in superseded else event for number, event in enumerate(events, first)
+        REMOVED if sequence in superseded else event for sequence, event in enumerate(events, first)
     ]
     if not superseded or remaining == events:
         return run
@@ -146,30 +160,30 @@ def _without(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:
     )
 
 
-def _joined(empty: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2.Run | None:
-    """Returns an empty run and the next one as one run, or None if they must stay apart.
+def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2.Run | None:
+    """Joins an empty run to the following run, or returns None if they must stay separate.
 
-    A run that has all its events stays as it is, because its hash chain still proves them.
+    An intact run is never joined, because its events could then no longer be verified against the hash chain.
     """
     if (
-        empty is None
+        empty_run is None
         or REMOVED not in run.events
-        or empty.seal.key_id != run.seal.key_id
-        or len(empty.events) + len(run.events) > MAX_JOINED_EVENTS
+        or empty_run.seal.key_id != run.seal.key_id
+        or len(empty_run.events) + len(run.events) > MAX_JOINED_EVENTS
     ):
         return None
     return event_pb2.Run(
         stream=run.stream,
-        first_sequence=empty.first_sequence,
-        events=[*empty.events, *run.events],
+        first_sequence=empty_run.first_sequence,
+        events=[*empty_run.events, *run.events],
         seal=run.seal,
         removed_stamp=run.removed_stamp,
     )
 
 
 def _with_runs(commit: event_pb2.Commit, runs: Iterable[event_pb2.Run | None]) -> event_pb2.Commit:
-    """Returns a commit with other runs. It needs no id, because nobody waits for its outcome any more."""
-    left = event_pb2.Commit(
+    """Returns a copy of the commit with `runs`. The commit ID is dropped, as it is needed only while appending."""
+    result = event_pb2.Commit(
         offset=commit.offset,
         time_ms=commit.time_ms,
         replica=commit.replica,
@@ -179,5 +193,5 @@ def _with_runs(commit: event_pb2.Commit, runs: Iterable[event_pb2.Run | None]) -
         clock=commit.clock,
     )
     if commit.HasField("repair"):
-        left.repair.CopyFrom(commit.repair)
-    return left
+        result.repair.CopyFrom(commit.repair)
+    return result

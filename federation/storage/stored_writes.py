@@ -1,4 +1,4 @@
-"""Converts writes to the compact form of the store and back. The bytes of events do not change."""
+"""Converts writes to and from the store's compact format, leaving the event bytes unchanged."""
 
 from __future__ import annotations
 
@@ -14,33 +14,35 @@ _UNKNOWN = frozenset(UNKNOWN_ASPECTS.values())
 
 
 def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
-    """Packs writes of one domain, in their order."""
+    """Packs writes from one domain, preserving their order."""
     stored = snapshot_pb2.StoredWrites()
-    numbers: dict[Origin, int] = {}
+    origin_indexes: dict[Origin, int] = {}
     add = stored.writes.add
     for write in writes:
         origin = write.origin
-        number = numbers.get(origin)
-        if number is None:
-            number = numbers[origin] = len(numbers)
+        origin_index = origin_indexes.get(origin)
+        if origin_index is None:
+            origin_index = origin_indexes[origin] = len(origin_indexes)
             stored.origins.add(controller=origin.controller, incarnation=origin.incarnation)
-        each = add(origin=number, sequence=write.sequence, event=write.raw)
+        entry = add(origin=origin_index, sequence=write.sequence, event=write.raw)
         if write.aspect in _UNKNOWN:
-            each.lane = write.aspect.lane
+            entry.lane = write.aspect.lane
     return stored
 
 
 def unpack_writes(stored: snapshot_pb2.StoredWrites, decoder: EventDecoder) -> list[Write]:
-    """Unpacks writes in the order in which they were packed. Raises `CorruptStore`."""
+    """Unpacks writes in their original order. Raises `CorruptStore` if an entry is invalid."""
     origins = [decoder.origin(o.controller, o.incarnation) for o in stored.origins]
     writes = []
-    for each in stored.writes:
-        if each.origin >= len(origins):
-            raise CorruptStore(f"an event names origin {each.origin} of {len(origins)}")
-        origin = origins[each.origin]
-        write = decoder.decode_stored(origin, each.sequence, each.event, each.lane)
+    for entry in stored.writes:
+        if entry.origin >= len(origins):
+            raise CorruptStore(
+                f"stored event has origin index {entry.origin}, but there are only {len(origins)} origins"
+            )
+        origin = origins[entry.origin]
+        write = decoder.decode_stored(origin, entry.sequence, entry.event, entry.lane)
         if write is None:
-            raise CorruptStore("an event has a body that this release does not know")
+            raise CorruptStore("stored event has a type that this release does not support")
         writes.append(write)
     return writes
 
@@ -53,7 +55,7 @@ def pack_aspects(aspects: Aspects) -> bytes:
 
 
 def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:
-    """Reverses `pack_aspects`. Raises `CorruptStore`."""
+    """Unpacks the output of `pack_aspects`. Raises `CorruptStore` if an entry is invalid."""
     aspects: Aspects = {}
     for write in unpack_writes(snapshot_pb2.StoredWrites.FromString(data), decoder):
         aspects[write.aspect] = (*aspects.get(write.aspect, ()), write)
@@ -61,10 +63,10 @@ def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:
 
 
 def pack_history(writes: Sequence[Write]) -> bytes:
-    """Packs the transitions of one subject in one domain, in their order."""
+    """Packs the transition history of one subject in one domain, preserving its order."""
     return pack_writes(writes).SerializeToString()
 
 
 def unpack_history(data: bytes, decoder: EventDecoder) -> list[Write]:
-    """Reverses `pack_history`. Raises `CorruptStore`."""
+    """Unpacks the output of `pack_history`. Raises `CorruptStore` if an entry is invalid."""
     return unpack_writes(snapshot_pb2.StoredWrites.FromString(data), decoder)

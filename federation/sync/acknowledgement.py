@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.comparison import POSITIONS_PER_FRAME
 from federation.sync.lag import RateMeter, SyncDebt, debt_of
 from federation.sync.link_scope import LinkScope
@@ -24,7 +24,7 @@ class Acknowledgements:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         domain: str,
         scope: LinkScope,
         outbox: Outbox,

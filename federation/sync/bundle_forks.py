@@ -11,10 +11,10 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.chain import REMOVED, extend, matches_seal
+from federation.events.chain import REMOVED, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
@@ -57,7 +57,7 @@ class _Version:
             return point.chain_hash == run.seal.chain_hash
         follows = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        return REMOVED not in events and extend(follows, events) == point.chain_hash
+        return REMOVED not in events and extend_chain(follows, events) == point.chain_hash
 
 
 class ChildVersions:
@@ -188,7 +188,7 @@ def _show(versions: dict[StreamId, _Version], query: sync_pb2.ShowRun) -> sync_p
 
 
 def rejected_by_parent(
-    state: State, rejected: Iterable[RejectedVersion]
+    state: FederationState, rejected: Iterable[RejectedVersion]
 ) -> Reading[dict[StreamId, int]]:
     """Returns the streams whose rejected version this log still holds, with the last event to keep.
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from federation.events.chain import lacks_events, matches_seal
+from federation.events.chain import has_removed_events, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.names import is_declined
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import LogReading, Outbox
 from federation.writes.receipt import Head, beyond, check_shape
@@ -32,7 +32,7 @@ class Selection:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         is_selected: Callable[[StreamId], bool],
         peer_positions: Mapping[StreamId, int],
     ) -> None:
@@ -60,7 +60,7 @@ class Selection:
 
 
 def positions(
-    state: State, is_selected: Callable[[StreamId], bool]
+    state: FederationState, is_selected: Callable[[StreamId], bool]
 ) -> list[sync_pb2.StreamPosition]:
     """Returns the positions of the streams selected by `is_selected`, in a stable order."""
     return [
@@ -174,7 +174,7 @@ class SecondPass:
     Their hash chains and seals are known to be valid and are not computed again.
     """
 
-    state: State
+    state: FederationState
     #: The last event and chain hash of each stream with new runs: first of the log, then of the runs so far.
     heads: dict[StreamId, Head]
     #: The keys with which seals were verified.
@@ -199,12 +199,12 @@ class SecondPass:
             is_chain_valid=True,
             is_seal_valid=proven or keys.is_seal_valid(stream, run.seal),
             writes=decoded(stream, run, run.events[:], self.state.decoder),
-            is_whole=not lacks_events(run),
+            is_whole=not has_removed_events(run),
         )
 
 
 def held_positions(
-    positions: Iterable[sync_pb2.StreamPosition], state: State
+    positions: Iterable[sync_pb2.StreamPosition], state: FederationState
 ) -> dict[StreamId, int]:
     """Returns the positions that a peer claims to hold, as far as the events are held here, and with the same chain
     hash. Raises `InvalidWrite` for a malformed name.

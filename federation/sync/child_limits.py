@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import child_limit_pb2
 
 DAY_MS = 86_400_000
@@ -72,7 +72,7 @@ class Wait(NamedTuple):
     reason: str
 
 
-def limit_of(state: State, parent: str, child: str) -> child_limit_pb2.ChildLimit:
+def limit_of(state: FederationState, parent: str, child: str) -> child_limit_pb2.ChildLimit:
     """Returns the limit that the domain `parent` declares for its child. It is empty if there is none."""
     spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
     declared = {each.domain: each for each in spec.body().child_limits} if spec is not None else {}

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import sync_pb2
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ POSITIONS_PER_FRAME = 1000
 class Comparison:
     """The comparison of one session, from this side's point of view."""
 
-    def __init__(self, state: State, is_shared: Callable[[str], bool]) -> None:
+    def __init__(self, state: FederationState, is_shared: Callable[[str], bool]) -> None:
         self._state = state
         self._is_shared = is_shared
         self._digests: dict[str, bytes] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.bounds import Limit
+from federation.rules.bounds import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.names import is_declined
 from federation.sync.fork_search import (
@@ -26,7 +26,7 @@ class Divergence:
         #: Positions that differ at the peer, of streams whose valid version this controller decides.
         self.differing: list[PeerPosition] = []
         #: The other positions that differ, each with the revocation that was known when it arrived.
-        self._others: dict[StreamId, tuple[PeerPosition, Limit | None]] = {}
+        self._others: dict[StreamId, tuple[PeerPosition, StreamLimit | None]] = {}
         #: Keys of this controller that are not known yet, but signed events that the peer returned.
         self.awaited_keys: set[str] = set()
         #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
@@ -103,7 +103,7 @@ class Divergence:
             if (end := self._revocation(stream)) and end != known and end.last <= position.sequence
         )
 
-    def _revocation(self, stream: StreamId) -> Limit | None:
+    def _revocation(self, stream: StreamId) -> StreamLimit | None:
         return deciding_revocation(self._state, stream, self._scope.peer)
 
     def _is_kept_below(self, stream: StreamId) -> bool:

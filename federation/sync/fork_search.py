@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import REMOVED, chain_start, extend, matches_seal
+from federation.events.chain import REMOVED, chain_start, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import Limit
+from federation.rules.bounds import StreamLimit
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.stream_index import StreamIndex
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.receipt import beyond, check_shape
 from souverix.internal.v1 import event_pb2, sync_pb2
 
@@ -88,7 +88,7 @@ class _Bracket:
         return [self.common + between * n // count for n in range(1, count + 1)]
 
 
-def chain_hash_at(state: State, stream: StreamId, sequence: int) -> Reading[bytes | None]:
+def chain_hash_at(state: FederationState, stream: StreamId, sequence: int) -> Reading[bytes | None]:
     """Returns the chain hash of a stream after an event.
 
     Returns None if the event is not held, or if it cannot be computed because events were removed.
@@ -107,10 +107,10 @@ def chain_hash_at(state: State, stream: StreamId, sequence: int) -> Reading[byte
     if REMOVED in events:
         return None
     follows = yield from chain_hash_at(state, stream, run.first_sequence - 1)
-    return follows and extend(follows, events)
+    return follows and extend_chain(follows, events)
 
 
-def holds(state: State, position: PeerPosition) -> Reading[bool]:
+def holds(state: FederationState, position: PeerPosition) -> Reading[bool]:
     """Tells whether the log holds the same version of a stream as a peer, up to the peer's position.
 
     If events were removed, so that one side does not know the chain hash, the timestamps decide: what a controller
@@ -126,7 +126,7 @@ def holds(state: State, position: PeerPosition) -> Reading[bool]:
     return stamp <= stream_state.index.made_by(stream_state.index.run_of(sequence))
 
 
-def answer(state: State, query: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound]:
+def answer(state: FederationState, query: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound]:
     """Answers a peer's query: for each stream the last of its points that is common, or the last seal if it asks for
     proof. Raises `InvalidWrite` and `PeerError`.
     """
@@ -146,7 +146,7 @@ def answer(state: State, query: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound
     return found
 
 
-def show(state: State, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
+def show(state: FederationState, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
     """Returns the run after an event. Raises `InvalidWrite`."""
     stream, after = stream_from_message(query.after.stream), query.after.sequence
     if after >= state.received(stream):
@@ -155,7 +155,7 @@ def show(state: State, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
     return sync_pb2.RunShown(run=beyond(run, after))
 
 
-def last_in_common(state: State, points: Sequence[PeerPosition]) -> Reading[int]:
+def last_in_common(state: FederationState, points: Sequence[PeerPosition]) -> Reading[int]:
     """Returns the number of the last of some points of a stream, in order, that the log holds too, or 0."""
     low, high = 0, len(points)
     while low < high:
@@ -167,7 +167,7 @@ def last_in_common(state: State, points: Sequence[PeerPosition]) -> Reading[int]
     return points[low - 1].sequence if low else 0
 
 
-def _last_seal(state: State, stream: StreamId) -> Reading[event_pb2.Seal]:
+def _last_seal(state: FederationState, stream: StreamId) -> Reading[event_pb2.Seal]:
     stream_state = state.streams.get(stream)
     if stream_state is None or not stream_state.received:
         return event_pb2.Seal()
@@ -189,7 +189,7 @@ def run_with(index: StreamIndex, stream: StreamId, sequence: int) -> Reading[eve
         offset += 1
 
 
-def is_compared(state: State, stream: StreamId, peer: str, *, with_parent: bool) -> bool:
+def is_compared(state: FederationState, stream: StreamId, peer: str, *, with_parent: bool) -> bool:
     """Tells whether this side of a link decides which version of a stream is valid if the two sides differ.
 
     Each side decides on its own streams. For all others, the child decides on those written below it, and the parent
@@ -206,7 +206,7 @@ def is_compared(state: State, stream: StreamId, peer: str, *, with_parent: bool)
     return bool(served) and is_below == with_parent
 
 
-def deciding_revocation(state: State, stream: StreamId, peer: str) -> Limit | None:
+def deciding_revocation(state: FederationState, stream: StreamId, peer: str) -> StreamLimit | None:
     """Returns the end of a stream's valid version if it is revoked and neither side of the link wrote it."""
     if stream.origin.controller in (state.controller, peer):
         return None
@@ -214,7 +214,7 @@ def deciding_revocation(state: State, stream: StreamId, peer: str) -> Limit | No
 
 
 def compare(
-    state: State,
+    state: FederationState,
     incarnation: int,
     peer: str,
     positions: Iterable[PeerPosition],
@@ -234,7 +234,7 @@ def compare(
     """
     result = ForkResult()
     diverged = []
-    revoked: dict[PeerPosition, Limit] = {}
+    revoked: dict[PeerPosition, StreamLimit] = {}
     for position in positions:
         if (yield from holds(state, position)):
             continue
@@ -309,7 +309,7 @@ def compare(
 
 
 def _compare_revoked(
-    state: State, position: PeerPosition, end: Limit, result: ForkResult
+    state: FederationState, position: PeerPosition, end: StreamLimit, result: ForkResult
 ) -> Searching[None]:
     """Adopts the peer's version of a revoked stream if the revocation names it, and records that in `result`."""
     stream, received = position.stream, state.received(position.stream)
@@ -329,7 +329,11 @@ def _compare_revoked(
 
 
 def _fetch_revoked(
-    state: State, stream: StreamId, after: int, end: Limit, adopt_into: ForkResult | None = None
+    state: FederationState,
+    stream: StreamId,
+    after: int,
+    end: StreamLimit,
+    adopt_into: ForkResult | None = None,
 ) -> Searching[bool]:
     """Returns whether the peer's events after a common one hash to the end that the revocation names.
 
@@ -352,7 +356,10 @@ def _fetch_revoked(
                 return False
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
-        after, chain_hash = run.seal.sequence, extend(chain_hash, run.events[: end.last - after])
+        after, chain_hash = (
+            run.seal.sequence,
+            extend_chain(chain_hash, run.events[: end.last - after]),
+        )
     return chain_hash == end.chain_hash
 
 
@@ -370,7 +377,7 @@ def _continues(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: 
     )
 
 
-def _is_superseded(state: State, position: PeerPosition, key_id: str) -> bool:
+def _is_superseded(state: FederationState, position: PeerPosition, key_id: str) -> bool:
     stream, last = position.stream, position.sequence
     reason = state.keys.check_entitlement(
         stream, stream.domain, last, last, key_id, state.authority
@@ -379,7 +386,7 @@ def _is_superseded(state: State, position: PeerPosition, key_id: str) -> bool:
 
 
 def _adopt(
-    state: State, versions: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
+    state: FederationState, versions: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
 ) -> Searching[int | None]:
     """Adopts the peer's version of some streams: the events after the first number, up to the second one.
 
@@ -404,7 +411,9 @@ def _adopt(
     return first_offset if isinstance(first_offset, int) else None
 
 
-def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[dict[PeerPosition, str]]:
+def _proven(
+    state: FederationState, positions: Sequence[PeerPosition]
+) -> Searching[dict[PeerPosition, str]]:
     """Returns the positions that the streams' writers have signed, each with the ID of its key.
 
     Raises `PeerError` if the peer claims events of this controller that it did not sign.
@@ -438,7 +447,9 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[dict[P
     return proven
 
 
-def truncated_by_parent(state: State, request: sync_pb2.Truncate) -> Reading[dict[StreamId, int]]:
+def truncated_by_parent(
+    state: FederationState, request: sync_pb2.Truncate
+) -> Reading[dict[StreamId, int]]:
     """Returns the streams to truncate because the parent holds another version, with the last event to keep.
 
     Raises `PeerError` for streams written here or below, on which the parent does not decide, and `InvalidWrite`.
@@ -458,7 +469,7 @@ def truncated_by_parent(state: State, request: sync_pb2.Truncate) -> Reading[dic
     return streams
 
 
-def _run_end(state: State, stream: StreamId, sequence: int) -> Reading[int]:
+def _run_end(state: FederationState, stream: StreamId, sequence: int) -> Reading[int]:
     """Returns an event that ended a run here, or the end before it if that run was joined when events were removed."""
     if not sequence:
         return 0
@@ -466,7 +477,9 @@ def _run_end(state: State, stream: StreamId, sequence: int) -> Reading[int]:
     return sequence if run.seal.sequence == sequence else run.first_sequence - 1
 
 
-def _find_forks(state: State, streams: Sequence[StreamId]) -> Searching[dict[StreamId, int]]:
+def _find_forks(
+    state: FederationState, streams: Sequence[StreamId]
+) -> Searching[dict[StreamId, int]]:
     """Returns for each stream the last common event that ends a run here."""
     forks: dict[StreamId, int] = {}
     open_ = [_Bracket(stream, -1, len(state.streams[stream].index)) for stream in streams]
@@ -495,7 +508,7 @@ def _find_forks(state: State, streams: Sequence[StreamId]) -> Searching[dict[Str
     return forks
 
 
-def _narrow(state: State, bracket: _Bracket, sequence: int) -> None:
+def _narrow(state: FederationState, bracket: _Bracket, sequence: int) -> None:
     index = state.streams[bracket.stream].index
     for run in bracket.points():
         if index.last_of(run) > sequence:

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT, STREAM_SEALED
-from federation.events.chain import chain_start, extend
+from federation.events.chain import chain_start, extend_chain
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.fork_search import Reading, run_with
 from federation.sync.name_claims import serves_another
 from federation.sync.outbox import MAX_JOINED_BYTES
@@ -62,7 +62,7 @@ class Grant:
         return self.key.controller
 
 
-def read_grant(state: State, domain: str, parent: str) -> Reading[sync_pb2.SignedGrant]:
+def read_grant(state: FederationState, domain: str, parent: str) -> Reading[sync_pb2.SignedGrant]:
     """Returns what the controller `parent` signed in this controller's `domain`, up to the current key and CA.
 
     The result is cut off at the limits of a grant. It is empty before the first sync.
@@ -90,7 +90,7 @@ def read_grant(state: State, domain: str, parent: str) -> Reading[sync_pb2.Signe
     return grant
 
 
-def verify_grant(state: State, own_domain: str, signed: sync_pb2.SignedGrant) -> Grant:
+def verify_grant(state: FederationState, own_domain: str, signed: sync_pb2.SignedGrant) -> Grant:
     """Verifies that this controller signed an untrusted grant for a child of `own_domain`. Raises `GrantRejected`."""
     if _is_too_large(signed):
         raise GrantRejected(f"the grant exceeds {MAX_GRANT_RUNS} runs or {MAX_GRANT_BYTES} bytes")
@@ -106,7 +106,7 @@ def verify_grant(state: State, own_domain: str, signed: sync_pb2.SignedGrant) ->
     return Grant(keys[-1], tuple(signed.runs), revoked)
 
 
-def why_inadmissible(state: State, grant: Grant) -> str:
+def why_inadmissible(state: FederationState, grant: Grant) -> str:
     """Returns why a verified grant cannot be admitted now, or an empty string if it can."""
     domain, controller = grant.domain, grant.controller
     if domain in state.authority.retired:
@@ -121,7 +121,7 @@ def why_inadmissible(state: State, grant: Grant) -> str:
     return ""
 
 
-def lost_incarnation(state: State, grant: Grant) -> int:
+def lost_incarnation(state: FederationState, grant: Grant) -> int:
     """Returns this controller's latest incarnation of which the grant has events that the log lacks, or 0.
 
     The controller must start a later incarnation before it can `admit` the grant.
@@ -144,7 +144,7 @@ def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
 
 
 def _verified_writes(
-    state: State, own_domain: str, runs: Sequence[event_pb2.Run]
+    state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]
 ) -> Iterator[Write]:
     """Yields the events of runs that must be gapless prefixes of this controller's control streams in one domain."""
     heads: dict[StreamId, Head] = {}
@@ -158,7 +158,7 @@ def _verified_writes(
             or stream.origin.controller != state.controller
             or run.first_sequence != first
             or not state.keys.is_seal_valid(stream, run.seal)
-            or extend(head.chain_hash, run.events) != run.seal.chain_hash
+            or extend_chain(head.chain_hash, run.events) != run.seal.chain_hash
             or state.keys.check_entitlement(
                 stream, own_domain, first, last, run.seal.key_id, state.authority
             )
@@ -170,11 +170,11 @@ def _verified_writes(
         yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
 
 
-def _is_held(state: State, run: event_pb2.Run) -> bool:
+def _is_held(state: FederationState, run: event_pb2.Run) -> bool:
     return state.received(stream_from_message(run.stream)) >= run.seal.sequence
 
 
-def _is_name_reused(state: State, grant: Grant) -> bool:
+def _is_name_reused(state: FederationState, grant: Grant) -> bool:
     """Tells whether the log has a different declaration of the grant's domain or controller."""
     is_known = grant.domain in state.authority.records
     return serves_another(state, grant.controller, grant.domain) or (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from federation.state.retirement import why_retired
-from federation.state.state import State
+from federation.state.retirement import retirement_message
+from federation.state.state import FederationState
 from federation.sync.effects import Close
 from federation.sync.settings import Settings
 from souverix.internal.v1 import sync_pb2
@@ -17,7 +17,7 @@ VERSIONS = (3,)
 CREDIT_BYTES = 2 * 1024 * 1024
 
 
-def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
+def hello_of(state: FederationState, settings: Settings, clock: int) -> sync_pb2.Hello:
     """Returns this side's hello."""
     return sync_pb2.Hello(
         versions=VERSIONS,
@@ -37,13 +37,13 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
     )
 
 
-def dismissal_of(state: State, domain: str) -> Close | None:
+def dismissal_of(state: FederationState, domain: str) -> Close | None:
     """Returns how a session with the controller of a domain ends if that is retired, or else None."""
-    why = why_retired(state, domain)
+    why = retirement_message(state, domain)
     return Close(sync_pb2.GOODBYE_REASON_RETIRED, why) if why else None
 
 
-def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: State) -> Close | None:
+def refusal_of(hello: sync_pb2.Hello, settings: Settings, state: FederationState) -> Close | None:
     """Returns why a peer with this hello may not continue, or None if it may."""
     if not set(hello.versions) & set(VERSIONS):
         return Close(

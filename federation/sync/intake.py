@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.child_limits import DATA_OF, LANES, ChildBudget, Limited, Wait
 from federation.sync.link_scope import LinkScope
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -27,7 +27,10 @@ class Intake:
     """
 
     def __init__(
-        self, state: State, scope: LinkScope, budget_of: Callable[[str], ChildBudget] | None
+        self,
+        state: FederationState,
+        scope: LinkScope,
+        budget_of: Callable[[str], ChildBudget] | None,
     ) -> None:
         self._budget_of = budget_of
         self._budget: ChildBudget | None = None

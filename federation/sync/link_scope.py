@@ -20,7 +20,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.names import is_declined, is_stranded
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
 
 
@@ -31,7 +31,7 @@ class LinkScope:
     `peer` and `peer_domain` are complete after the peer's hello.
     """
 
-    state: State
+    state: FederationState
     own_domain: str
     own_controller: str
     peer_role: PeerRole

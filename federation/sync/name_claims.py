@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
-from federation.state.names import COLLECTION, clash_key, is_declined
-from federation.state.state import State
+from federation.state.names import COLLECTION, collision_key, is_declined
+from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -44,7 +44,7 @@ def receive_on_link(
     clash = _clash_of(proposal, scope, stream, claims)
     if clash is not None and state.authority.path_of(scope.link) and not proposal.signing_blocked:
         clash.time.FromMilliseconds(proposal.wall_ms)
-        key = clash_key(scope.link, f"domains/{stream.domain}")
+        key = collision_key(scope.link, f"domains/{stream.domain}")
         proposal.write(*key, clash, principal=f"controller:{state.controller}")
     if clash is not None or is_declined(state, scope.link, stream.domain):
         return Receipt.DECLINED
@@ -60,11 +60,14 @@ def _has_valid_ids(stream: StreamId) -> bool:
 
 
 def _is_recorded(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
-    return bool(proposal.siblings(clash_key(scope.link, f"domains/{domain}")))
+    return bool(proposal.siblings(collision_key(scope.link, f"domains/{domain}")))
 
 
 def _claims_in(
-    state: State, stream: StreamId, run: event_pb2.Run, verification: RunVerification | None
+    state: FederationState,
+    stream: StreamId,
+    run: event_pb2.Run,
+    verification: RunVerification | None,
 ) -> list[Write]:
     if stream.lane is not Lane.CONTROL:
         return []
@@ -101,7 +104,7 @@ def _parent_declared_by(write: Write | None) -> str:
     return write.body_as(AUTHORITY).parent if write is not None and is_first_record else ""
 
 
-def _parents_of(state: State, domain: str) -> Iterator[str]:
+def _parents_of(state: FederationState, domain: str) -> Iterator[str]:
     """Yields the parent of a domain: that of its record, or else those of the declarations that wait here."""
     record = state.authority.record_of(domain)
     if record is not None:
@@ -113,7 +116,7 @@ def _parents_of(state: State, domain: str) -> Iterator[str]:
             yield parent
 
 
-def serves_another(state: State, controller: str, domain: str) -> bool:
+def serves_another(state: FederationState, controller: str, domain: str) -> bool:
     """Tells whether the id of a controller belongs to other domains than this one."""
     served = set(state.keys.domains_of(controller))
     if controller and (named_by := state.authority.domain_served_by(controller)):
@@ -121,7 +124,9 @@ def serves_another(state: State, controller: str, domain: str) -> bool:
     return bool(served) and domain not in served
 
 
-def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameCollision]]:
+def withdrawals_due(
+    state: FederationState, own_domain: str
+) -> list[tuple[Key, facts_pb2.NameCollision]]:
     """Returns the facts with which a controller tells its parent that a declined domain is deleted or retired.
 
     The deletion itself is in a declined stream, so the parent never sees it.

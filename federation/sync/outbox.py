@@ -28,7 +28,7 @@ from typing import NamedTuple
 from federation.events.chain import REMOVED
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.link.transport import Transport
 from souverix.internal.v1 import event_pb2, sync_pb2
 
@@ -175,7 +175,7 @@ class Outbox:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         is_selected: Callable[[StreamId], bool],
         batch_events: int,
         max_deferred_bytes: int | None,

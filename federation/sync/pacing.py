@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 
 #: What nodes report by themselves. Nobody waits for the acknowledgement of these events.
 REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
@@ -20,7 +20,7 @@ REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 BURST = 4
 
 
-def holds_only_reports(applied: Applied) -> bool:
+def holds_only_reports(applied: AppliedCommit) -> bool:
     """Tells whether a commit may wait for the next tick."""
     return not applied.audits and 0 < len(applied.keys) == len(applied.of(*REPORTS))
 

@@ -20,7 +20,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from federation.errors import InvalidWrite, PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.child_limits import Wait
 from federation.sync.comparison import Comparison
@@ -70,7 +70,7 @@ MAX_DEFERRED_BYTES = {PeerRole.PARENT: 32 * 1024 * 1024, PeerRole.CHILD: 1024 * 
 class Session:
     """The state machine. Inputs return effects in order. `now_ms` is monotonic time, `clock` the hybrid clock."""
 
-    def __init__(self, state: State, settings: Settings) -> None:
+    def __init__(self, state: FederationState, settings: Settings) -> None:
         self.phase = Phase.HANDSHAKE
         self.peer = ""
         self.peer_domain = ""

@@ -19,11 +19,11 @@ from federation.events.aspects import (
     EXISTENCE,
     KEY_GRANT,
 )
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Aspect, Key
 from federation.state.retirement import retirement_key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
@@ -52,7 +52,7 @@ def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
 class KnownStrategies:
     """The conflict strategies in a state. Each is decoded once, so use an instance for one commit only."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._known: dict[str, domain_pb2.ConflictStrategy] = {}
 
@@ -114,7 +114,7 @@ def declare_domain(
             facts_pb2.KeyGrant(
                 controller=declaration.controller,
                 domain=domain,
-                key_id=key_id_of(declaration.public_key),
+                key_id=compute_key_id(declaration.public_key),
                 public_key=declaration.public_key,
             ),
         )
@@ -144,7 +144,9 @@ def declare_child(
         write(domain, subject, CERTIFICATE_AUTHORITY, fact)
 
 
-def retire_domain(write: WriteEvent, state: State, retirement: authority_pb2.Retirement) -> None:
+def retire_domain(
+    write: WriteEvent, state: FederationState, retirement: authority_pb2.Retirement
+) -> None:
     """Drafts the retirement of a domain, unless it is retired already. Only a controller above it may write this.
 
     Raises the errors of `write`.

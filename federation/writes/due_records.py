@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.identifiers import Key, StreamId
-from federation.state.conflicts import DueConflict
-from federation.state.state import State
-from federation.state.timestamp_caps import cap_key, caps_ahead, stands_above, uncapped_ms
+from federation.state.conflicts import UnrecordedConflict
+from federation.state.state import FederationState
+from federation.state.timestamp_caps import (
+    can_cap_stream,
+    cap_key,
+    caps_for_future_events,
+    original_time_ms,
+)
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -24,7 +29,7 @@ def confirm(proposal: Proposal) -> None:
 
 
 def confirmations_due(
-    state: State, controller: str
+    state: FederationState, controller: str
 ) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
     """Returns the confirmations that a controller must write: in domains of which it is, and will stay, the
     master-of-record.
@@ -45,13 +50,15 @@ def confirmations_due(
         )
 
 
-def conflicts_due(state: State, controller: str) -> list[DueConflict]:
+def conflicts_due(state: FederationState, controller: str) -> list[UnrecordedConflict]:
     """Returns the conflicts that a controller must record, as the master-of-record of their domains."""
     decided_by = state.authority.is_decided_by
     return [d for d in state.conflicts.records_due() if decided_by(controller, d.key.domain)]
 
 
-def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
+def drops_due(
+    state: FederationState, own_domain: str
+) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
     """Returns the records that the controller of `own_domain` must write, because its last ones say something else.
 
     A record stands in the domain of its events, or in `own_domain` if the controller may not write there.
@@ -68,7 +75,7 @@ def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.Dr
 
 
 def timestamp_caps_due(
-    state: State, own_domain: str, latest_ms: int | None = None
+    state: FederationState, own_domain: str, latest_ms: int | None = None
 ) -> list[tuple[Key, facts_pb2.Admission]]:
     """Returns the caps that the controller of `own_domain` must still write.
 
@@ -81,8 +88,8 @@ def timestamp_caps_due(
     def is_due(stream: StreamId, record: facts_pb2.Admission) -> bool:
         writer = stream.origin.controller
         if writer != state.controller:
-            return stands_above(table, own_domain, keys.domain_of(writer), stream)
-        made_ms = uncapped_ms(state.streams[stream], record)
+            return can_cap_stream(table, own_domain, keys.domain_of(writer), stream)
+        made_ms = original_time_ms(state.streams[stream], record)
         return latest_ms is not None and made_ms > latest_ms + MAX_AHEAD_MS
 
     due = [
@@ -91,7 +98,7 @@ def timestamp_caps_due(
         for record in waiting
         if is_due(stream, record)
     ]
-    if latest_ms is not None and state.clock > stamp_of(latest_ms + MAX_AHEAD_MS):
+    if latest_ms is not None and state.clock > ms_to_hlc(latest_ms + MAX_AHEAD_MS):
         # Nothing was written since the clock was set back.
-        due += caps_ahead(state.own_streams(), latest_ms)
+        due += caps_for_future_events(state.own_streams(), latest_ms)
     return [(cap_key(stream.domain, record), record) for stream, record in due]

@@ -8,15 +8,15 @@ somebody restores them.
 from __future__ import annotations
 
 from federation.events.aspects import EXISTENCE
-from federation.events.clock import stamp_of, wall_ms_of
+from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Key
-from federation.state.deletions import lost_values
-from federation.state.state import State
+from federation.state.deletions import find_lost_values
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 
 
-def lost_changes_due(state: State, controller: str) -> list[tuple[str, str]]:
+def lost_changes_due(state: FederationState, controller: str) -> list[tuple[str, str]]:
     """Returns (domain, subject) for each lost change that a controller must make a conflict."""
     return [
         (domain, subject)
@@ -36,20 +36,20 @@ def show_lost_changes(proposal: Proposal) -> None:
 def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
     existence = Key(domain, subject, EXISTENCE)
     deletions = proposal.siblings(existence)
-    lost = lost_values(proposal.state.table.peek(domain, subject))
+    lost = find_lost_values(proposal.state.table.peek(domain, subject))
     rank = proposal.state.rank
     change = max(lost, key=lambda write: rank(existence, write))
     # The new event has the present term, which must not lift a change above the deletion of a later master.
     demoted = rank(existence, change).term < max(rank(existence, each).term for each in deletions)
     # The writer's clock may have been ahead, and the timestamp cap may still be on its way.
     effective = proposal.state.effective_stamp(existence, change)
-    stamp = min(effective, stamp_of(proposal.wall_ms))
+    stamp = min(effective, ms_to_hlc(proposal.wall_ms))
     exists = facts_pb2.Existence(
         exists=True,
         reason="it was changed at the same time",
         yields=change.aspect.options.deletion == aspect_pb2.DELETION_WINS,
     )
-    exists.time.FromMilliseconds(wall_ms_of(stamp))
+    exists.time.FromMilliseconds(hlc_to_ms(stamp))
     proposal.write(
         *existence,
         exists,

@@ -29,7 +29,7 @@ from federation.events.aspects import (
 from federation.events.causality import covers, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin, StreamId
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal, is_preempted
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
@@ -77,7 +77,7 @@ class Decision(NamedTuple):
 class MembershipCopies:
     """Tracks what the controller of `own_domain` still has to copy or reinstate. Call `note` after every commit."""
 
-    def __init__(self, state: State, own_domain: str, cipher: Cipher) -> None:
+    def __init__(self, state: FederationState, own_domain: str, cipher: Cipher) -> None:
         self._state = state
         self._own_domain = own_domain
         self._cipher = cipher
@@ -237,14 +237,14 @@ def _is_decision(write: Write) -> bool:
     return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 
 
-def _is_void(state: State, decision: Decision) -> bool:
+def _is_void(state: FederationState, decision: Decision) -> bool:
     """Returns whether a decision was voided when its writer was revoked."""
     key, write = decision
     limit = state.limit(StreamId(key.domain, write.origin, Lane.CONTROL))
     return limit is not None and write.sequence > limit.last
 
 
-def _is_lost(state: State, own_domain: str, decision: Decision) -> bool:
+def _is_lost(state: FederationState, own_domain: str, decision: Decision) -> bool:
     """Returns whether the state has neither a decision nor a write that supersedes it."""
     key, write = decision
     values = state.siblings(key)

@@ -29,11 +29,11 @@ from federation.events.aspects import (
     ROLLOUT_MARKS,
 )
 from federation.events.causality import join
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.moves import is_in_time, reply_key, stream_name
-from federation.state.state import State
+from federation.state.moves import is_before_cutoff, reply_key, stream_name
+from federation.state.state import FederationState
 from federation.writes.domains import strategy_of
 from federation.writes.node_chains import Winners
 from federation.writes.placement import carry, is_outranked, move_node, seen_in
@@ -94,7 +94,7 @@ def nodes_left(facts: Winners, move: DomainMove, subjects: Iterable[str]) -> lis
     return [
         each
         for each, write in placements
-        if write and write.body().domain == move.source and is_in_time(move, write)
+        if write and write.body().domain == move.source and is_before_cutoff(move, write)
     ]
 
 
@@ -141,11 +141,11 @@ def _end_link(proposal: Proposal, move: DomainMove, subject: str) -> None:
     ended.reason, ended.evidence = "domain_moved", f"it has not connected to {move.successor} yet"
     ended.since.FromMilliseconds(proposal.wall_ms)
     if closed := proposal.winner(reply_key(move.source, move)):
-        ended.last_seen_time.FromMilliseconds(min(wall_ms_of(closed.stamp), proposal.wall_ms))
+        ended.last_seen_time.FromMilliseconds(min(hlc_to_ms(closed.stamp), proposal.wall_ms))
     proposal.write(*key, ended, principal=f"controller:{move.coordinator}")
 
 
-def declarations_due(state: State, move: DomainMove) -> list[tuple[Key, Write]]:
+def declarations_due(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:
     """Returns the values in the source that are not copied yet, in the order of their streams."""
     own_existence = Key(move.source, f"domains/{move.source}", EXISTENCE)
     due = [
@@ -155,7 +155,7 @@ def declarations_due(state: State, move: DomainMove) -> list[tuple[Key, Write]]:
         for aspect, siblings in state.table.peek(move.source, subject).items()
         if aspect in COPIED_ASPECTS and (key := Key(move.source, subject, aspect)) != own_existence
         for write in siblings
-        if write.sequence > move.copied.get(_stream_of(write), 0) and is_in_time(move, write)
+        if write.sequence > move.copied.get(_stream_of(write), 0) and is_before_cutoff(move, write)
     ]
     return sorted(due, key=lambda each: (_stream_of(each[1]), each[1].sequence))
 

@@ -18,20 +18,20 @@ from typing import Final
 
 from federation.errors import WrongState
 from federation.events.aspects import DOMAIN_SPEC
-from federation.events.identifiers import Lane, StreamId, controller_id_of
-from federation.events.merge import context_of
-from federation.rules.keys import ends_of
+from federation.events.identifiers import Lane, StreamId, controller_id_for_domain
+from federation.events.merge import context_after
+from federation.rules.keys import index_stream_ends
 from federation.state.moves import (
     has_applied,
     known_moves,
     move_key,
+    read_reply,
     reply_key,
-    reply_to,
     stream_name,
 )
-from federation.state.names import lost_in
-from federation.state.retirement import retirement_of
-from federation.state.state import State
+from federation.state.names import domains_with_collision
+from federation.state.retirement import find_retirement
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
 from federation.writes.move_copies import copy_declarations, declarations_due, renamed
 from federation.writes.placement import common_ancestor, is_settled
@@ -89,12 +89,12 @@ MAX_ENDED_STREAMS: Final = 256
 START: Final = Mark(0, 0, 0, 0, closed=False)
 
 
-def led_moves(state: State) -> list[DomainMove]:
+def led_moves(state: FederationState) -> list[DomainMove]:
     """Returns the moves that this controller coordinates."""
     return [move for move in known_moves(state) if move.coordinator == state.controller]
 
 
-def current(state: State, move: DomainMove) -> DomainMove:
+def current(state: FederationState, move: DomainMove) -> DomainMove:
     """Returns a move as it is committed now."""
     same = (
         m
@@ -104,12 +104,12 @@ def current(state: State, move: DomainMove) -> DomainMove:
     return next(same, move)
 
 
-def is_free(state: State, successor: str) -> bool:
+def is_free(state: FederationState, successor: str) -> bool:
     """Tells whether the ids of a successor and its controller were never used, as far as known here."""
     return not (
         state.authority.path_of(successor)
-        or lost_in(state, f"domains/{successor}")
-        or state.keys.domains_of(controller_id_of(successor))
+        or domains_with_collision(state, f"domains/{successor}")
+        or state.keys.domains_of(controller_id_for_domain(successor))
     )
 
 
@@ -125,33 +125,34 @@ def order(proposal: Proposal, move: DomainMove) -> None:
     _record(proposal, move, move.source, move.parent)
 
 
-def trigger_due(state: State, move: DomainMove) -> Trigger | None:
+def trigger_due(state: FederationState, move: DomainMove) -> Trigger | None:
     """Returns what lets the coordinator take the next step of a move, or None. No node may be left to move."""
     match move.phase:
-        case _P.ORDERED if reply_to(state, move, move.parent).HasField("offer"):
+        case _P.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
             return _T.PARENT_OFFERS
         case _P.OFFERED if has_source(state, move) and can_declare(state, move):
             return _T.SOURCE_CLOSED
         case _P.COPYING if not declarations_due(state, move):
             return _T.ALL_COPIED
-        case _P.COPIED if reply_to(state, move, move.successor).HasField("serves"):
+        case _P.COPIED if read_reply(state, move, move.successor).HasField("serves"):
             return _T.SUCCESSOR_SERVES
     return None
 
 
-def has_source(state: State, move: DomainMove) -> bool:
+def has_source(state: FederationState, move: DomainMove) -> bool:
     """Tells whether the source has stopped writing, and all that it wrote is in effect here."""
-    reply = reply_to(state, move, move.source)
+    reply = read_reply(state, move, move.source)
     return (
         reply.HasField("closed")
         and has_applied(
-            state, ends_of(state.authority.controllers_above(move.source)[0], reply.closed.ends)
+            state,
+            index_stream_ends(state.authority.controllers_above(move.source)[0], reply.closed.ends),
         )
         and is_settled(state, move.source)
     )
 
 
-def can_declare(state: State, move: DomainMove) -> bool:
+def can_declare(state: FederationState, move: DomainMove) -> bool:
     """Tells whether the successor's ids are still free, and neither the source nor the new parent is retired."""
     records = state.authority.records
     return is_free(state, move.successor) and move.source in records and move.parent in records
@@ -169,7 +170,7 @@ def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
     state, others = proposal.state, [move.successor]
     match trigger:
         case _T.PARENT_OFFERS:
-            move.offer.CopyFrom(reply_to(state, move, move.parent).offer)
+            move.offer.CopyFrom(read_reply(state, move, move.parent).offer)
             others = []
         case _T.SOURCE_CLOSED:
             _declare_successor(proposal, move)
@@ -185,7 +186,7 @@ def advance(proposal: Proposal, move: DomainMove, trigger: Trigger) -> None:
         _retire_source(proposal, move)
 
 
-def is_due(state: State, move: DomainMove) -> bool:
+def is_due(state: FederationState, move: DomainMove) -> bool:
     """Tells whether `coordinate` would draft something."""
     return bool(
         trigger_due(state, move)
@@ -194,19 +195,21 @@ def is_due(state: State, move: DomainMove) -> bool:
     )
 
 
-def ended_writers(state: State, move: DomainMove) -> list[str]:
+def ended_writers(state: FederationState, move: DomainMove) -> list[str]:
     """Returns the open writers of which nothing more is to come."""
     return [each for each in move.open_writers if _has_ended(state, move, each)]
 
 
-def _has_ended(state: State, move: DomainMove, writer: str) -> bool:
+def _has_ended(state: FederationState, move: DomainMove, writer: str) -> bool:
     table = state.authority
     domain = table.domain_served_by(writer) or ""
-    answer = reply_to(state, move, domain)
-    if answer.HasField("ended") and has_applied(state, ends_of(writer, answer.ended.ends)):
+    answer = read_reply(state, move, domain)
+    if answer.HasField("ended") and has_applied(
+        state, index_stream_ends(writer, answer.ended.ends)
+    ):
         return True
     # If it was retired further down, a controller between may still hold events of it.
-    retirement = retirement_of(state, domain)
+    retirement = find_retirement(state, domain)
     return (
         retirement is not None
         and table.controllers_above(retirement.domain)[1:2] == (move.coordinator,)
@@ -233,7 +236,7 @@ def _list_writers(proposal: Proposal, move: DomainMove) -> None:
     _note_ends(state, move, writers.difference(above))
 
 
-def _note_ends(state: State, move: DomainMove, writers: Collection[str]) -> None:
+def _note_ends(state: FederationState, move: DomainMove, writers: Collection[str]) -> None:
     streams = [
         s
         for s in state.streams
@@ -275,12 +278,12 @@ def close(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
     reply(proposal, move, MoveReply(closed=closed))
 
 
-def owes_end(state: State, move: DomainMove, domain: str) -> bool:
+def owes_end(state: FederationState, move: DomainMove, domain: str) -> bool:
     """Tells whether this controller, which serves `domain`, is an open writer that must state its end now."""
     return (
         state.controller in move.open_writers
         and move.source in state.authority.retired
-        and not reply_to(state, move, domain).HasField("ended")
+        and not read_reply(state, move, domain).HasField("ended")
     )
 
 
@@ -318,12 +321,12 @@ def _record(proposal: Proposal, move: DomainMove, *domains: str) -> None:
             continue  # The coordinator is the new parent itself, and reads the move in the source.
         move.domain, key = domain, move_key(domain, move)
         own = tuple(w for w in proposal.siblings(key) if w.origin.controller == move.coordinator)
-        proposal.write(*key, move, principal=move.principal, context=context_of(own))
+        proposal.write(*key, move, principal=move.principal, context=context_after(own))
 
 
 def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     table = proposal.state.authority
-    source, controller = table.records[move.source], controller_id_of(move.successor)
+    source, controller = table.records[move.source], controller_id_for_domain(move.successor)
     master = source.master_of_record
     if master == source.controller:
         master = controller
@@ -336,7 +339,7 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
         master_of_record=master,
         level=source.level,
         controller=controller,
-        public_key=reply_to(proposal.state, move, move.source).closed.public_key,
+        public_key=read_reply(proposal.state, move, move.source).closed.public_key,
         autonomy=source.autonomy,
         sync=source.sync,
         reason=f"succeeds {move.source}",

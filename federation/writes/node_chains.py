@@ -16,8 +16,13 @@ from typing import NamedTuple, Protocol
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import B, Key, Lane, StreamId, as_key
-from federation.state.names import clash_key, lost_in, means_other_domain, reaches
-from federation.state.state import State
+from federation.state.names import (
+    collision_key,
+    domains_with_collision,
+    has_domain_in_scope,
+    refers_to_other_domain,
+)
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 
@@ -56,7 +61,7 @@ class _Placed(NamedTuple):
 
 
 def chains_of(
-    state: State, facts: Winners, subject: str, domains: Sequence[str], within: str = ""
+    state: FederationState, facts: Winners, subject: str, domains: Sequence[str], within: str = ""
 ) -> list[Chain]:
     """Returns the nodes with an id that have placements in some domains. The first is the one that the id means here,
     or in the subtree `within`.
@@ -82,7 +87,7 @@ def _placed(raw: bytes) -> _Placed:
     return _Placed(body.epoch, body.domain, body.moved_from_domain, body.chain_id)
 
 
-def _is_meant(state: State, write: Write, domain: str) -> bool:
+def _is_meant(state: FederationState, write: Write, domain: str) -> bool:
     """Tells whether the domain that a placement names is the one that has this id here.
 
     Only a controller above both domains moves a node. What another one names is a domain that has lost its id, or a
@@ -91,14 +96,16 @@ def _is_meant(state: State, write: Write, domain: str) -> bool:
     writer = write.origin.controller
     if writer == state.controller:
         return True
-    if means_other_domain(state, writer, domain):
+    if refers_to_other_domain(state, writer, domain):
         return False
     if state.authority.record_of(domain) is not None:
-        return reaches(state, writer, domain)
-    return any(reaches(state, writer, own) for own in state.keys.domains_of(state.controller))
+        return has_domain_in_scope(state, writer, domain)
+    return any(
+        has_domain_in_scope(state, writer, own) for own in state.keys.domains_of(state.controller)
+    )
 
 
-def _linked(state: State, placements: dict[str, Write]) -> Iterator[tuple[str, ...]]:
+def _linked(state: FederationState, placements: dict[str, Write]) -> Iterator[tuple[str, ...]]:
     """Yields the groups of domains that moves connect."""
     groups: list[set[str]] = []
     for domain, write in placements.items():
@@ -111,7 +118,7 @@ def _linked(state: State, placements: dict[str, Write]) -> Iterator[tuple[str, .
         yield tuple(domain for domain in placements if domain in group)
 
 
-def _chain(state: State, placements: dict[str, Write], domains: tuple[str, ...]) -> Chain:
+def _chain(state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]) -> Chain:
     """Of equal epochs, the older placement counts. All controllers that know the same placements choose the same."""
     claims, best = 0, []
     for domain in domains:
@@ -125,7 +132,7 @@ def _chain(state: State, placements: dict[str, Write], domains: tuple[str, ...])
     return Chain(home if is_meant else None, epoch, domains, claims)
 
 
-def _rank(state: State, subject: str, within: str, chain: Chain) -> tuple[object, ...]:
+def _rank(state: FederationState, subject: str, within: str, chain: Chain) -> tuple[object, ...]:
     """Returns a sort key that puts the owner first.
 
     A node that this controller serves itself comes before those below it, because it has no other place to work in.
@@ -134,14 +141,14 @@ def _rank(state: State, subject: str, within: str, chain: Chain) -> tuple[object
     return (
         bool(within) and not state.authority.is_within(home, within),
         has_lost(state, subject, chain),
-        not (chain.claims and reaches(state, me, home)),
+        not (chain.claims and has_domain_in_scope(state, me, home)),
         home not in state.authority.domains_represented_by(me),
         min(_arrival(state, domain, subject) for domain in chain.domains),
         home,
     )
 
 
-def _arrival(state: State, domain: str, subject: str) -> int:
+def _arrival(state: FederationState, domain: str, subject: str) -> int:
     """Returns the offset in this log from which on a node is known in a domain. Its existence outlasts its moves."""
     offsets = (
         state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.offset_of(write.sequence)
@@ -151,25 +158,28 @@ def _arrival(state: State, domain: str, subject: str) -> int:
     return min((each for each in offsets if each is not None), default=state.next_offset)
 
 
-def has_lost(state: State, subject: str, chain: Chain) -> bool:
+def has_lost(state: FederationState, subject: str, chain: Chain) -> bool:
     """Tells whether this controller, or one below it, has recorded that a node has lost its id."""
     return any(
-        reaches(state, writer, chain.home or "")
-        and all(reaches(state, state.controller, each) for each in state.keys.domains_of(writer))
-        for domain in lost_in(state, subject)
+        has_domain_in_scope(state, writer, chain.home or "")
+        and all(
+            has_domain_in_scope(state, state.controller, each)
+            for each in state.keys.domains_of(writer)
+        )
+        for domain in domains_with_collision(state, subject)
         if domain in chain.domains
-        for writer in (w.origin.controller for w in state.siblings(clash_key(domain, subject)))
+        for writer in (w.origin.controller for w in state.siblings(collision_key(domain, subject)))
     )
 
 
-def clashes_due(state: State, subject: str) -> list[Key]:
+def clashes_due(state: FederationState, subject: str) -> list[Key]:
     """Returns the facts that this controller must write, as the nearest common ancestor of two nodes with one id."""
     me, table = state.controller, state.authority
     domains = state.domains_of_subject.get(subject, ())
     claimants = [
         (chain.home, chain)
         for chain in chains_of(state, state, subject, domains)
-        if chain.home in chain.domains and reaches(state, me, chain.home)
+        if chain.home in chain.domains and has_domain_in_scope(state, me, chain.home)
     ]
     if len(claimants) < 2:
         return []
@@ -178,7 +188,7 @@ def clashes_due(state: State, subject: str) -> list[Key]:
         return []
     above_owner = table.controllers_above(owned_in)
     return [
-        clash_key(home, subject)
+        collision_key(home, subject)
         for home, chain in others
         if next((c for c in table.controllers_above(home) if c in above_owner), "") == me
         and not has_lost(state, subject, chain)
@@ -187,7 +197,7 @@ def clashes_due(state: State, subject: str) -> list[Key]:
     ]
 
 
-def _chain_ids(state: State, subject: str, chain: Chain) -> set[str]:
+def _chain_ids(state: FederationState, subject: str, chain: Chain) -> set[str]:
     writes = ((d, state.winner(Key(d, subject, PLACEMENT))) for d in chain.domains)
     return {chain_id_of(domain, write) for domain, write in writes if write is not None}
 

@@ -26,13 +26,13 @@ from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import DECLARED, NODE_ASSIGNMENT, PLACEMENT
-from federation.events.causality import Context, join
+from federation.events.causality import CausalContext, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.events.merge import Siblings, context_of
+from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
-from federation.state.moves import ended_move, is_in_time
-from federation.state.state import State
+from federation.state.moves import find_completed_move, is_before_cutoff
+from federation.state.state import FederationState
 from federation.writes.node_chains import chain_id_of, chains_of
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
@@ -90,10 +90,10 @@ def move_node(
             domain=old_domain,
         )
     _require_no_other(proposal, subject, old_domain, new_domain)
-    site_move = ended_move(proposal.state, old_domain)
+    site_move = find_completed_move(proposal.state, old_domain)
     for aspect in CARRIED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
-        siblings = tuple(w for w in proposal.siblings(old_key) if is_in_time(site_move, w))
+        siblings = tuple(w for w in proposal.siblings(old_key) if is_before_cutoff(site_move, w))
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             proposal.write(
                 new_domain,
@@ -106,7 +106,7 @@ def move_node(
         elif siblings:
             # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
             new_key = Key(new_domain, subject, aspect)
-            seen = context_of(proposal.siblings(new_key))
+            seen = context_after(proposal.siblings(new_key))
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
                 carry(proposal, old_key, sibling, new_key, seen, demoted=demoted)
@@ -147,7 +147,7 @@ def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_dom
 
 
 def moved_away(
-    state: State, controller: str, subject: str
+    state: FederationState, controller: str, subject: str
 ) -> Iterator[tuple[str, Write[facts_pb2.Placement]]]:
     """Returns the domains out of which this controller moved the node, each with the placement that says so."""
     for domain in state.domains_of_subject.get(subject, ()):
@@ -160,7 +160,7 @@ def moved_away(
             yield domain, placement
 
 
-def late_writes(state: State, controller: str, subject: str) -> list[tuple[Key, Write]]:
+def late_writes(state: FederationState, controller: str, subject: str) -> list[tuple[Key, Write]]:
     """Returns writes to domains out of which this controller moved the node, if they are not copied yet."""
     found = []
     for domain, placement in moved_away(state, controller, subject):
@@ -173,7 +173,7 @@ def late_writes(state: State, controller: str, subject: str) -> list[tuple[Key, 
                 # seen yet.
                 own = sibling.origin.controller == controller
                 is_late = taken_at > moved_at or (taken_at == moved_at and not own)
-                if is_late and is_in_time(ended_move(state, domain), sibling):
+                if is_late and is_before_cutoff(find_completed_move(state, domain), sibling):
                     found.append((key, sibling))
     return found
 
@@ -199,7 +199,9 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
     return len(late)
 
 
-def half_moves(state: State, controller: str, subject: str) -> list[Write[facts_pb2.Placement]]:
+def half_moves(
+    state: FederationState, controller: str, subject: str
+) -> list[Write[facts_pb2.Placement]]:
     """Returns the placements by which this controller moved a node out of a domain that still claims it.
 
     A restored log gets its lost events back from the domains that had received them. The old one may not have.
@@ -241,7 +243,7 @@ def finish_moves(proposal: Proposal, subject: str) -> None:
         )
 
 
-def is_settled(state: State, domain: str) -> bool:
+def is_settled(state: FederationState, domain: str) -> bool:
     """Tells whether all received events of a domain are in effect or quarantined."""
     return not any(
         stream_state.waiting and not stream_state.quarantine_reason
@@ -250,7 +252,7 @@ def is_settled(state: State, domain: str) -> bool:
     )
 
 
-def is_outranked(state: State, key: Key, write: Write, siblings: Siblings) -> bool:
+def is_outranked(state: FederationState, key: Key, write: Write, siblings: Siblings) -> bool:
     """Tells whether one of a write's concurrent values has a higher term or weight."""
     best = max(state.rank(key, sibling) for sibling in siblings)
     term, weight, _ = state.rank(key, write)
@@ -262,7 +264,7 @@ def carry(
     old_key: Key,
     write: Write,
     new_key: Key,
-    seen: Context,
+    seen: CausalContext,
     *,
     demoted: bool,
     body: Message | None = None,
@@ -292,7 +294,7 @@ def carry(
     )
 
 
-def seen_in(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> Context:
+def seen_in(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> CausalContext:
     """Returns what the writer of a late write had seen of the new key.
 
     These are the events that were copied from events it had seen under the old key.
@@ -309,7 +311,7 @@ def seen_in(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> Con
     return join(seen) if seen else ()
 
 
-def _offset(state: State, domain: str, lane: Lane, write: Write) -> int:
+def _offset(state: FederationState, domain: str, lane: Lane, write: Write) -> int:
     """Returns the offset in this log of the commit that holds a write."""
     stream_state = state.streams.get(StreamId(domain, write.origin, lane))
     offset = stream_state.index.offset_of(write.sequence) if stream_state is not None else None

@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
-from federation.events.causality import Context, covers, has_seen
-from federation.events.chain import KeyPair, Signer, key_id_of, sealed_runs
+from federation.events.causality import CausalContext, covers, has_seen
+from federation.events.chain import KeyPair, Signer, build_sealed_runs, compute_key_id
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -40,12 +40,12 @@ from federation.events.identifiers import (
     StreamId,
     as_key,
 )
-from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
+from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedRun, own_stream
-from federation.state.deletions import seen_values
-from federation.state.state import State
-from federation.state.timestamp_caps import cap_key, cap_of, stands_above
+from federation.state.deletions import deletion_context
+from federation.state.state import FederationState
+from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
 from federation.writes.domains import KnownStrategies
 from federation.writes.receipt import Head, Receipt, check_received_run
 from federation.writes.run_verification import RunVerification
@@ -71,7 +71,7 @@ RUN_OVERHEAD_BYTES = 384
 AUDIT_STAMP_BYTES = 9
 
 
-def is_preempted(state: State, key: Key, origin: Origin) -> bool:
+def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
     """Returns whether a value of `key` has a forged context that supersedes the next write of `origin` in advance.
 
     That write would have no effect, so a reconciler would repeat it forever.
@@ -128,7 +128,7 @@ class Proposal:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         identity: Identity,
         clock: HybridClock,
         signer: Signer,
@@ -195,7 +195,7 @@ class Proposal:
         siblings = self.siblings(key)
         if not siblings:
             return None
-        return siblings[0] if len(siblings) == 1 else winner_of(key, siblings, self.state.rank)
+        return siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, self.state.rank)
 
     def earlier_request(self, principal: str, request_id: str) -> bytes | None:
         """Returns the digest of the request with this id, from this commit or remembered, or None for a new one."""
@@ -229,7 +229,7 @@ class Proposal:
         report: tuple[str, int, int] | None = None,
         moved_from: event_pb2.MovedFrom | None = None,
         stamp: int | None = None,
-        context: Context | None = None,
+        context: CausalContext | None = None,
         last_write_wins: bool | None = None,
     ) -> Write[B]:
         """Drafts one event, which replaces all current values of its key unless grow-only, and returns the write.
@@ -250,7 +250,7 @@ class Proposal:
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
-        seen = context_of(() if aspect.grow_only else siblings) if context is None else context
+        seen = context_after(() if aspect.grow_only else siblings) if context is None else context
         resolves = self._resolved(key, siblings, seen) if len(siblings) > 1 else ()
         sequence = self._next.get(stream) or self.state.received(stream) + 1
         term = self._terms.get(domain) or self.state.authority.term_of(domain)
@@ -274,7 +274,7 @@ class Proposal:
             report=report,
             moved_from=moved_from,
             request_digest=request_digest,
-            deletes=seen_values(self.siblings, domain, subject) if is_deletion else None,
+            deletes=deletion_context(self.siblings, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_decided_by(self._origin.controller, domain),
         )
@@ -380,7 +380,7 @@ class Proposal:
             domain=domain,
             incarnation=origin.incarnation,
             old_key_id=self._signer.key_id,
-            key_id=key_id_of(public_key),
+            key_id=compute_key_id(public_key),
             public_key=public_key,
             endorsement=self.endorse(origin.controller, domain, public_key),
             restated=restated,
@@ -403,11 +403,11 @@ class Proposal:
         subject = f"controllers/{origin.controller}"
         return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
-    def _resolved(self, key: Key, siblings: Siblings, seen: Context) -> Context:
+    def _resolved(self, key: Key, siblings: Siblings, seen: CausalContext) -> CausalContext:
         """Returns the conflicting writes that a write resolves: none unless it has seen all concurrent values."""
         if not all(covers(seen, sibling.dot) for sibling in siblings):
             return ()
-        return tuple(sorted(w.dot for w in concurrent_writes(key, siblings, self.state.rank)))
+        return tuple(sorted(w.dot for w in conflicting_writes(key, siblings, self.state.rank)))
 
     # Repair of a log that was set back.
 
@@ -522,7 +522,7 @@ class Proposal:
             self._clock.observe(highest, self._clock_ms)
             return
         served = self.state.keys.domain_of(stream.origin.controller)
-        is_above = stands_above(self.state.authority, self.identity.domain, served, stream)
+        is_above = can_cap_stream(self.state.authority, self.identity.domain, served, stream)
         if not is_above or self.signing_blocked or self._changes_key:
             return
         ahead = [
@@ -530,7 +530,7 @@ class Proposal:
             for w in writes
             if w is not None and self._clock.is_from_future(w.stamp, self._clock_ms)
         ]
-        record = cap_of(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
+        record = build_cap(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
@@ -560,7 +560,7 @@ class Proposal:
         prepared = dict(self._prepared)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
-            for run, sealed in sealed_runs(
+            for run, sealed in build_sealed_runs(
                 self._signer, stream, self.state.chain_hash(stream), writes
             ):
                 own_runs.append(run)

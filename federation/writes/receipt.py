@@ -14,7 +14,7 @@ from federation.errors import InvalidWrite
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
 
@@ -85,7 +85,7 @@ def check_received_run(
     stream: StreamId,
     run: event_pb2.Run,
     head: Head,
-    state: State,
+    state: FederationState,
     verification: RunVerification | None,
 ) -> RunDecision:
     """Checks event numbers, hash chain and seal of a run that the controller `peer` sent.
@@ -136,7 +136,7 @@ def check_received_run(
     return RunDecision(Receipt.TAKEN, run, "", verification.writes, verified)
 
 
-def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
+def _has_room(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
     """Tells whether a new stream can be taken. A known writer is not kept out by what others have left waiting."""
     if len(state.blocked) < MAX_HELD_STREAMS:
         return True
@@ -145,7 +145,7 @@ def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
 
 
 def _check_repeated(
-    peer: str, stream: StreamId, run: event_pb2.Run, head: Head, state: State
+    peer: str, stream: StreamId, run: event_pb2.Run, head: Head, state: FederationState
 ) -> RunDecision:
     """Checks a run whose event numbers are already held. It can still be another version, newer than the one held."""
     is_last = run.seal.sequence == head.received
@@ -162,7 +162,7 @@ def _check_repeated(
 
 
 def _check_other_version(
-    peer: str, stream: StreamId, run: event_pb2.Run, state: State, reason: str
+    peer: str, stream: StreamId, run: event_pb2.Run, state: FederationState, reason: str
 ) -> RunDecision:
     """Checks a run that does not follow the events held here.
 
@@ -187,7 +187,7 @@ def _check_other_version(
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
-def _may_remove(peer: str, stream: StreamId, state: State) -> bool:
+def _may_remove(peer: str, stream: StreamId, state: FederationState) -> bool:
     """Tells whether a peer may send a stream without its old events. Nothing but its word proves what is left.
 
     So the peer must have a say there anyway: it is above this controller, or serves the domain or one above it. A new
@@ -201,7 +201,7 @@ def _may_remove(peer: str, stream: StreamId, state: State) -> bool:
     )
 
 
-def _is_beyond(peer: str, controller: str, writer: Origin, state: State) -> bool:
+def _is_beyond(peer: str, controller: str, writer: Origin, state: FederationState) -> bool:
     """Tells whether a peer below this controller sends events of a writer that is not below that peer.
 
     The key for such a run must be known at receipt. Otherwise a forged run could be held here in place of the genuine
@@ -214,7 +214,7 @@ def _is_beyond(peer: str, controller: str, writer: Origin, state: State) -> bool
     return is_below and any(not any(is_within(d, t) for t in peer_domains) for d in served)
 
 
-def _end_reason(stream: StreamId, run: event_pb2.Run, state: State) -> str:
+def _end_reason(stream: StreamId, run: event_pb2.Run, state: FederationState) -> str:
     """Returns why a run can never belong to its stream, and would block the genuine one, or an empty string."""
     limit = state.limit(stream)
     if limit is not None and run.first_sequence > limit.last:

@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from federation.errors import InvalidWrite
-from federation.events.chain import extend, lacks_events
+from federation.events.chain import extend_chain, has_removed_events
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KeyRing
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
 
@@ -42,8 +42,8 @@ def verify_run(
 ) -> RunVerification:
     """Verifies a run of `stream` whose events must follow the chain hash `follows`."""
     events = run.events[:]
-    is_whole = extend(follows, events) == run.seal.chain_hash
-    if not is_whole and not lacks_events(run):
+    is_whole = extend_chain(follows, events) == run.seal.chain_hash
+    if not is_whole and not has_removed_events(run):
         return RunVerification(run, follows, is_chain_valid=False, is_seal_valid=False, writes=None)
     return RunVerification(
         run,
@@ -68,7 +68,7 @@ def decoded(
 class RunVerifier:
     """Verifies the runs of one peer, in the order in which they arrive."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         #: For each stream, the chain hash of the last run that arrived.
         self._heads: dict[StreamId, bytes] = {}

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from federation.errors import KeyNotInForce
+from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.bounds import STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
-from federation.state.state import State
+from federation.state.state import FederationState
 
 _ADVICE = {
     MOVING_AWAY: "this domain moves below another parent; repeat the write at its successor (souverixctl get move)",
@@ -33,12 +33,12 @@ _ADVICE = {
 }
 
 
-def blocked_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
+def blocked_reason(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
     """Returns why an origin may write nothing now, or an empty string: its key is not in force, or its domain moves."""
     return key_reason(state, origin, domain, key_id) or pause_reason(state, domain)
 
 
-def key_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
+def key_reason(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
     """Returns why an origin may not sign with a key, or an empty string if it may.
 
     `domain` is the domain that the origin serves. As long as no grant to the controller is known, it may sign with any
@@ -56,6 +56,6 @@ def key_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
     return keys.check_entitlement(stream, domain, following, following, key_id, state.authority)
 
 
-def key_not_in_force(why: str) -> KeyNotInForce:
+def key_not_in_force(why: str) -> SigningKeyNotActive:
     """Returns the error for a write that is not allowed for one of these reasons."""
-    return KeyNotInForce(f"nothing can be written here now: {_ADVICE[why]}", why=why)
+    return SigningKeyNotActive(f"nothing can be written here now: {_ADVICE[why]}", why=why)

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from federation.errors import InvalidWrite, NotFound, OutOfReach, WrongState
-from federation.events.chain import key_id_of
+from federation.errors import DomainOutOfScope, InvalidWrite, NotFound, WrongState
+from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import INCARNATIONS_PER_BLOCK, block_of
+from federation.rules.bounds import INCARNATIONS_PER_BLOCK, incarnation_block
 from federation.rules.streams import StreamState
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
 #: The last valid event of a stream, and the chain hash after it.
@@ -24,8 +24,8 @@ Position = tuple[int, bytes]
 _MAX_INCARNATION = 2**32 - 1
 
 
-def domain_below(state: State, own_domain: str, controller: str) -> str:
-    """Returns the domain that a controller below serves. Raises `NotFound`, `OutOfReach` and `WrongState`."""
+def domain_below(state: FederationState, own_domain: str, controller: str) -> str:
+    """Returns the domain that a controller below serves. Raises `NotFound`, `DomainOutOfScope` and `WrongState`."""
     domain = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
     if domain is None:
         raise NotFound(
@@ -38,24 +38,24 @@ def domain_below(state: State, own_domain: str, controller: str) -> str:
             field="controller",
         )
     if not state.authority.is_within(domain, own_domain):
-        raise OutOfReach(
+        raise DomainOutOfScope(
             f"{controller} serves {domain}, which is not below {own_domain}; ask the controller of a domain above it",
             field="controller",
         )
     return domain
 
 
-def last_incarnation(state: State, controller: str) -> int:
+def last_incarnation(state: FederationState, controller: str) -> int:
     """Returns the last incarnation of the highest block in which a controller is known to write or to have a key."""
     granted = (
         grant.first_incarnation for grant in state.keys.grants() if grant.controller == controller
     )
     wrote = (s.origin.incarnation for s in state.streams if s.origin.controller == controller)
     known = max(1, *granted, *wrote, state.validity.bounds.sealed_incarnation(controller))
-    return min(block_of(known) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
+    return min(incarnation_block(known) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
 
 
-def streams_below(state: State, controller: str, domain: str) -> list[StreamId]:
+def streams_below(state: FederationState, controller: str, domain: str) -> list[StreamId]:
     """Returns the streams of a controller in a domain and below it, in order."""
     return sorted(
         stream
@@ -79,7 +79,7 @@ def position_now(stream_state: StreamState) -> Position:
 
 
 def seal_of(
-    state: State,
+    state: FederationState,
     controller: str,
     domain: str,
     positions: Mapping[StreamId, Position],
@@ -112,7 +112,7 @@ def seal_of(
 
 
 def new_key(
-    state: State,
+    state: FederationState,
     controller: str,
     domain: str,
     public_key: bytes,
@@ -121,7 +121,7 @@ def new_key(
     """Returns a key's grant, after a revocation for the next incarnation. Raises `WrongState`."""
     sealed = state.validity.bounds.sealed_incarnation(controller)
     first = first_incarnation or (sealed + 1 if sealed else 0)
-    key_id = key_id_of(public_key)
+    key_id = compute_key_id(public_key)
     for entitlement in state.keys.entitlements(controller, key_id):
         if entitlement.domain == domain and entitlement.first_incarnation <= first and not sealed:
             raise WrongState(

@@ -13,8 +13,8 @@ from __future__ import annotations
 from federation.errors import InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
 from federation.events.identifiers import Key
-from federation.rules.authority import next_record
-from federation.state.state import State
+from federation.rules.authority import next_authority_record
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 
@@ -29,7 +29,7 @@ def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
     return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 
 
-def record_of(state: State, domain: str) -> authority_pb2.AuthorityRecord:
+def record_of(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
     """Returns the authority record in force. Raises `NotFound`."""
     if domain in state.authority.retired:
         raise NotFound(f"domain {domain} is retired", domain=domain)
@@ -42,7 +42,7 @@ def record_of(state: State, domain: str) -> authority_pb2.AuthorityRecord:
     return record
 
 
-def transferable(state: State, domain: str) -> authority_pb2.AuthorityRecord:
+def transferable(state: FederationState, domain: str) -> authority_pb2.AuthorityRecord:
     """Returns the authority record in force of a domain that has a parent. Raises `NotFound` and `WrongState`."""
     record = record_of(state, domain)
     if not record.parent:
@@ -63,7 +63,13 @@ def unknown_target(controller: str) -> NotFound:
 
 
 def transfer(
-    state: State, controller: str, domain: str, to_controller: str, *, force: bool, reason: str
+    state: FederationState,
+    controller: str,
+    domain: str,
+    to_controller: str,
+    *,
+    force: bool,
+    reason: str,
 ) -> authority_pb2.AuthorityRecord:
     """Returns the record with which `controller`, master of the parent domain, begins, cancels or forces a transfer.
 
@@ -92,7 +98,7 @@ def transfer(
             domain=domain,
             master_of_record=current.master_of_record,
         )
-    return next_record(
+    return next_authority_record(
         current,
         to_controller,
         reason=reason,
@@ -102,7 +108,7 @@ def transfer(
     )
 
 
-def releases_due(state: State, controller: str) -> list[facts_pb2.AuthorityRelease]:
+def releases_due(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
     """Returns the releases that a controller must write.
 
     It is master of the domain, another master is to follow, and it has not released the current term yet.
@@ -117,10 +123,10 @@ def releases_due(state: State, controller: str) -> list[facts_pb2.AuthorityRelea
     ]
 
 
-def claims_due(state: State, controller: str) -> list[authority_pb2.AuthorityRecord]:
+def claims_due(state: FederationState, controller: str) -> list[authority_pb2.AuthorityRecord]:
     """Returns the records that complete released transfers below the domains of which a controller is master."""
     return [
-        next_record(
+        next_authority_record(
             record,
             record.next_master,
             reason=record.reason,
@@ -134,7 +140,7 @@ def claims_due(state: State, controller: str) -> list[authority_pb2.AuthorityRec
     ]
 
 
-def is_released(state: State, record: authority_pb2.AuthorityRecord) -> bool:
+def is_released(state: FederationState, record: authority_pb2.AuthorityRecord) -> bool:
     """Tells whether the current master has released the term of a record."""
     return any(
         write.origin.controller == record.master_of_record and write.body().term == record.term
@@ -142,6 +148,8 @@ def is_released(state: State, record: authority_pb2.AuthorityRecord) -> bool:
     )
 
 
-def _governs(state: State, record: authority_pb2.AuthorityRecord, controller: str) -> bool:
+def _governs(
+    state: FederationState, record: authority_pb2.AuthorityRecord, controller: str
+) -> bool:
     above = state.authority.records.get(record.parent)
     return above is not None and above.master_of_record == controller and not above.next_master

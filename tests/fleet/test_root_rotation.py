@@ -12,7 +12,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from souverix.trust.keys import read_signing_key
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
 from tests.fleet.replication import (
@@ -108,7 +108,9 @@ def test_a_bundle_with_a_forked_root_chain_is_rejected(fleet: Fleet) -> None:
     [bundle] = root.export_bundle(island)
     manifest = manifest_of(bundle.read_bytes())
     [succession] = manifest.root_chain
-    succession.CopyFrom(succeed([], succession.genesis_hash, old_root, Ed25519Signer.generate()))
+    succession.CopyFrom(
+        sign_succession([], succession.genesis_hash, old_root, Ed25519Signer.generate())
+    )
     bundle.write_bytes(with_manifest(bundle.read_bytes(), manifest, exporter))
 
     assert "BUNDLE_ROOT_CHAIN_FORKED" in island.ctl("bundle import", bundle, code=4).err

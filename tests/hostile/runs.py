@@ -21,11 +21,11 @@ from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Head, Receipt, check_received_run
 from souverix.formats.bundle.reader import BundleReader
@@ -164,8 +164,8 @@ class Runs:
         """Returns the memory of this process."""
         return resident_mib()
 
-    def _replayed(self) -> State:
-        state = State(self._identity.controller, Ed25519Verifier(), self._root_key)
+    def _replayed(self) -> FederationState:
+        state = FederationState(self._identity.controller, Ed25519Verifier(), self._root_key)
         for data in self._commits:
             commit = event_pb2.Commit.FromString(data)
             state.apply(commit.offset, commit)
@@ -270,7 +270,7 @@ def _resealed(run: event_pb2.Run, signer: Ed25519Signer, key_id: str) -> bytes:
     wrong = event_pb2.Run()
     wrong.CopyFrom(run)
     wrong.seal.CopyFrom(
-        seal(signer, stream, run.seal.sequence, extend(chain_start(stream), run.events))
+        seal(signer, stream, run.seal.sequence, extend_chain(chain_start(stream), run.events))
     )
     wrong.seal.key_id = key_id
     return wrong.SerializeToString()

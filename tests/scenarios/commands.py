@@ -14,12 +14,12 @@ from federation.errors import AuthorityError, FederationError
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
 from federation.events.chain import seal
 from federation.events.clock import HybridClock
-from federation.events.codec import aspect_named, stream_to_message
+from federation.events.codec import aspect_by_name, stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.authority import Permission, Placement
+from federation.rules.authority import AutonomyPermission, WriteRoute
 from federation.rules.streams import own_stream
 from federation.state.requests import request_digest
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.bundles import BundleChecker, Selection, held_positions, positions
 from federation.sync.fork_search import chain_hash_at
 from federation.sync.link_scope import LinkScope
@@ -38,10 +38,10 @@ from tests.unit.federation.sealed_tree import decide
 
 USER = "user:ann"
 
-ASPECTS = {field: aspect_named(name) for name, field in words.FIELDS.items()}
+ASPECTS = {field: aspect_by_name(name) for name, field in words.FIELDS.items()}
 
 #: What autonomy must allow for a write of an aspect. For all others, it is `OPERATE`.
-PERMISSIONS = {"policy": Permission.POLICIES, "desired_state": Permission.VERSIONS}
+PERMISSIONS = {"policy": AutonomyPermission.POLICIES, "desired_state": AutonomyPermission.VERSIONS}
 
 
 class Commands:
@@ -197,11 +197,11 @@ class Commands:
                 return True
             link_up = self._is_linked(at, master)
             place = table.decide_write(me.controller, me.domain, domain, link_up=link_up).place
-            if place is Placement.FORWARD:
+            if place is WriteRoute.FORWARD:
                 return False
-            is_unconfirmed = place is Placement.LOCAL_UNCONFIRMED
+            is_unconfirmed = place is WriteRoute.LOCAL_UNCONFIRMED
             context = WriteContext(proposal, USER, is_unconfirmed, request, content)
-            check_autonomy(context, [PERMISSIONS.get(aspect, Permission.OPERATE)], domain)
+            check_autonomy(context, [PERMISSIONS.get(aspect, AutonomyPermission.OPERATE)], domain)
             draft(context)
             record = audit_pb2.AuditRecord(principal=USER, action=self._command)
             write_audit(proposal, record, domain=domain)
@@ -328,7 +328,7 @@ class Commands:
         """`restart zone-a1 10s`: restarts a controller with a snapshot that is ten seconds old."""
         controller, offset = self._controllers[at], self._offset(at, seconds)
         root_key = controller.root_signer.public_key
-        fresh = [State(at, controller.state.keys.verifier, root_key) for _ in range(2)]
+        fresh = [FederationState(at, controller.state.keys.verifier, root_key) for _ in range(2)]
         store = MemoryStore()
         store.follow(fresh[0])
         for commit in controller.commits[:offset]:

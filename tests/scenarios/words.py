@@ -11,11 +11,11 @@ from federation.events.identifiers import Key, Origin, StreamId
 from federation.events.merge import (
     WIN_EXPLANATIONS,
     Siblings,
-    concurrent_writes,
-    why_wins,
-    winner_of,
+    conflicting_writes,
+    find_win_reason,
+    pick_winner,
 )
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
 #: Aspect -> the one field of it that scripts write and show.
@@ -71,21 +71,21 @@ def value(write: Write) -> str:
     return f"{text} by {writer(write.origin)}"
 
 
-def values(state: State, key: Key, siblings: Siblings) -> str:
+def values(state: FederationState, key: Key, siblings: Siblings) -> str:
     """Describes the value in effect for a key, and why it wins over concurrent ones."""
-    winner = winner_of(key, siblings, state.rank)
+    winner = pick_winner(key, siblings, state.rank)
     subject = winner.body().subject if key.aspect == "conflict" else key.subject
     text = f"{key.domain}/{subject}: {value(winner)}"
     if winner.unconfirmed:
         is_confirmed = state.confirmations.is_confirmed(key.domain, winner)
         text += ", confirmed" if is_confirmed else ", unconfirmed"
-    for loser in concurrent_writes(key, siblings, state.rank)[1:]:
-        reason = WIN_EXPLANATIONS[why_wins(state.rank(key, winner), state.rank(key, loser))]
+    for loser in conflicting_writes(key, siblings, state.rank)[1:]:
+        reason = WIN_EXPLANATIONS[find_win_reason(state.rank(key, winner), state.rank(key, loser))]
         text += f"; wins over {value(loser)}: {reason}"
     return text
 
 
-def facts(state: State) -> Iterator[tuple[object, tuple[str, object]]]:
+def facts(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
     """Returns all facts of a state, in effect or not: what identifies them, their text and their events."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)

@@ -23,7 +23,7 @@ from federation.events.aspects import ACTUAL_STATE, KEY_SUCCESSION
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -206,7 +206,7 @@ class Backups:
 
     # Recording.
 
-    def note_commit(self, state: State, origin: Origin, built: Built) -> None:
+    def note_commit(self, state: FederationState, origin: Origin, built: Built) -> None:
         """A controller wrote something as `origin`. `state` is its state before."""
         self._check_end(origin.controller, built.commit.repair)
         overlay: dict[Key, tuple[Write, ...]] = {}

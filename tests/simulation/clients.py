@@ -13,11 +13,11 @@ from controller.replica.node_rules import check_autonomy
 from controller.replica.writes import WriteContext
 from federation.errors import AuthorityError, FederationError, NotFound
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
-from federation.events.causality import Context, join
+from federation.events.causality import CausalContext, join
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
-from federation.rules.authority import Permission, Placement
-from federation.state.deletions import VALUES
+from federation.rules.authority import AutonomyPermission, WriteRoute
+from federation.state.deletions import VALUE_ASPECTS
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import transfer
 from souverix.internal.v1 import facts_pb2
@@ -43,11 +43,11 @@ MAX_FORWARDS = 3
 PRINCIPAL = "user:client"
 
 #: What clients write: aspect, subject, and the required autonomy.
-TARGETS: tuple[tuple[str, str, Permission], ...] = (
-    ("policy", "policies/p0", Permission.POLICIES),
-    ("desired_state", "nodes/n0", Permission.VERSIONS),
-    ("node_spec", "nodes/n0", Permission.OPERATE),
-    ("existence", "nodes/n0", Permission.OPERATE),
+TARGETS: tuple[tuple[str, str, AutonomyPermission], ...] = (
+    ("policy", "policies/p0", AutonomyPermission.POLICIES),
+    ("desired_state", "nodes/n0", AutonomyPermission.VERSIONS),
+    ("node_spec", "nodes/n0", AutonomyPermission.OPERATE),
+    ("existence", "nodes/n0", AutonomyPermission.OPERATE),
 )
 
 
@@ -59,7 +59,7 @@ class Request:
     domain: str
     subject: str
     aspect: Aspect
-    permission: Permission
+    permission: AutonomyPermission
     body: Any
     tries: int = 0
     answered: bool = False
@@ -103,7 +103,12 @@ class Clients:
         )
         self._count += 1
         request = Request(
-            f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, Permission.OPERATE, spec
+            f"r{self._count}",
+            domain,
+            f"domains/{domain}",
+            DOMAIN_SPEC,
+            AutonomyPermission.OPERATE,
+            spec,
         )
         self._ask(request, self._near(domain))
 
@@ -140,7 +145,7 @@ class Clients:
             decision = table.decide_write(
                 actor.name, actor.domain, child.parent_domain, link_up=False
             )
-            if decision.place is not Placement.LOCAL:
+            if decision.place is not WriteRoute.LOCAL:
                 return False
             proposal.write(
                 child.domain,
@@ -280,9 +285,9 @@ class Clients:
             and record.master_of_record not in beyond_reach
             and self._is_up(controller, record.master_of_record),
         )
-        if decision.place is Placement.FORWARD:
+        if decision.place is WriteRoute.FORWARD:
             return Decision(forward_to=decision.master)
-        unconfirmed = decision.place is Placement.LOCAL_UNCONFIRMED
+        unconfirmed = decision.place is WriteRoute.LOCAL_UNCONFIRMED
         context = WriteContext(proposal, PRINCIPAL, unconfirmed, request.request_id, b"")
         check_autonomy(context, [request.permission], request.domain)
         if unconfirmed and replica.passed_on.master_of((PRINCIPAL, request.request_id)) is not None:
@@ -318,14 +323,14 @@ class Clients:
         history.figures.unconfirmed += unconfirmed
         return Decision(place=place)
 
-    def _values(self, proposal: Proposal, request: Request) -> Context:
+    def _values(self, proposal: Proposal, request: Request) -> CausalContext:
         """Returns which values of the subject the controller has seen. Raises `NotFound` for a change of a deleted
         subject.
         """
         existence = proposal.winner(Key(request.domain, request.subject, EXISTENCE))
         if request.aspect != "existence" and existence is not None and not existence.body().exists:
             raise NotFound(f"{request.subject} is deleted")
-        keys = [Key(request.domain, request.subject, aspect) for aspect in VALUES]
+        keys = [Key(request.domain, request.subject, aspect) for aspect in VALUE_ASPECTS]
         return join((w.context, w.dot) for key in keys for w in proposal.siblings(key))
 
     def _audit(self, proposal: Proposal, domain: str, request_id: str) -> None:

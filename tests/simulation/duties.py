@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
-from federation.state.conflicts import conflict_record
+from federation.state.conflicts import build_conflict_record
 from federation.state.state import Applied
 from federation.sync.name_claims import give_up, withdrawals_due
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -165,6 +165,6 @@ def write_conflicts(proposal: Proposal) -> None:
             due.key.domain,
             f"conflicts/{due.conflict_id}",
             CONFLICT,
-            conflict_record(due, state.rank, resolved=not stands),
+            build_conflict_record(due, state.rank, resolved=not stands),
             principal=f"controller:{me}",
         )

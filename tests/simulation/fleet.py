@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import GENESIS
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
 from federation.rules.root_succession import genesis_message
 from federation.state.retirement import retirement_key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
@@ -137,7 +137,7 @@ class Controller:
         parent_ms = self.leader.parent_ms() if self.leader is not None else None
         return self.wall_ms() if parent_ms is None else min(self.wall_ms(), parent_ms)
 
-    def signer_for(self, state: State) -> KeyedHashSigner:
+    def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
         signers = self.signers[self.oldest_signer :]
         for signer in reversed(signers):
@@ -146,7 +146,7 @@ class Controller:
                 return signer
         return signers[0]
 
-    def origin(self, state: State) -> Origin:
+    def origin(self, state: FederationState) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
         return Origin(self.name, max(self.incarnation, state.own_incarnation()))
 
@@ -183,7 +183,7 @@ class Controller:
         if self.parent is not None:
             return
         for run, commit in self.log.runs_added_by(built.commit):
-            bound = max(commit.clock, stamp_of(commit.time_ms + MAX_AHEAD_MS))
+            bound = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
             stream = stream_from_message(run.stream)
             if stream.origin.controller != self.name:
                 self.fleet.history.note_received_at_root(stream, run, bound)

@@ -7,11 +7,11 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from federation.events.causality import Context
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.causality import CausalContext
+from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Key, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Built
 from souverix.internal.v1 import event_pb2
 from tests.simulation.world import InvariantViolated
@@ -97,7 +97,7 @@ class History:
     #: limits.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
     #: Keys as in `tenures`: deletion -> the values that its writer had seen.
-    deleted: dict[tuple[StreamId, int, int], Context] = field(default_factory=dict)
+    deleted: dict[tuple[StreamId, int, int], CausalContext] = field(default_factory=dict)
     #: For restored logs: the first event under a number that was later used for another one.
     rewritten: defaultdict[Place, list[Write]] = field(default_factory=lambda: defaultdict(list))
 
@@ -117,7 +117,7 @@ class History:
                 if stream.domain in SHARED_IDS:
                     self.writes[place] = write
                     continue
-                limit = stamp_of(built.commit.time_ms + MAX_AHEAD_MS + 1)
+                limit = ms_to_hlc(built.commit.time_ms + MAX_AHEAD_MS + 1)
                 # Lost events that are appended again keep their timestamp, and so do the copies of a move.
                 is_ahead = write.stamp > limit and not write.event().HasField("moved_from")
                 if is_ahead and not self.figures.restores:
@@ -138,7 +138,7 @@ class History:
         written = [*self.rewritten.get(place, ()), self.writes.get(place)]
         return any(write is not None and write.raw == raw for write in written)
 
-    def note_execution(self, request_id: str, state: State) -> None:
+    def note_execution(self, request_id: str, state: FederationState) -> None:
         """A controller with this state executes a request (I9)."""
         if self.figures.restores:
             return  # A controller that has forgotten the request executes it again.

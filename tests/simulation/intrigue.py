@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from federation.events.chain import extend, seal
+from federation.events.chain import extend_chain, seal
 from federation.events.codec import ASPECTS, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.authority import Placement
-from federation.state.state import State
+from federation.rules.authority import WriteRoute
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
     Position,
@@ -108,7 +108,7 @@ class Intrigue:
             decision = state.authority.decide_write(
                 actor.name, actor.domain, child.parent_domain, link_up=False
             )
-            if decision.place is not Placement.LOCAL:
+            if decision.place is not WriteRoute.LOCAL:
                 return False
             domain = domain_below(state, self._fleet.root.domain, child.name)
             positions = {
@@ -127,7 +127,7 @@ class Intrigue:
 
         return expel
 
-    def _position(self, replica: Replica, state: State, stream: StreamId) -> Position:
+    def _position(self, replica: Replica, state: FederationState, stream: StreamId) -> Position:
         """Returns the last valid event here. For other lanes than control, sometimes an earlier one."""
         last, chain_hash = position_now(state.streams[stream])
         if stream.lane is Lane.CONTROL or not self._world.happens(CUTS_BACK):
@@ -142,7 +142,7 @@ class Intrigue:
         ]
         return self._world.chance.choice(ends)
 
-    def _forged(self, state: State, child: Controller) -> event_pb2.Run | None:
+    def _forged(self, state: FederationState, child: Controller) -> event_pb2.Run | None:
         """Returns a run that continues a stream, with no key, another controller's key, or an old one."""
         world = self._world
         stream, signer = world.chance.choice(
@@ -166,7 +166,7 @@ class Intrigue:
             principal="user:forged",
             policy=policy_pb2.PolicySpec(version=f"forged {self._count}"),
         ).SerializeToString()
-        chain_hash = extend(state.chain_hash(stream), [event])
+        chain_hash = extend_chain(state.chain_hash(stream), [event])
         made = seal(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             made.key_id = child.signer_for(state).key_id
@@ -174,12 +174,12 @@ class Intrigue:
             stream=stream_to_message(stream), first_sequence=at + 1, events=[event], seal=made
         )
 
-    def _own(self, state: State, child: Controller) -> StreamId | None:
+    def _own(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, state.validity.bounds.sealed_incarnation(child.name) + 1)
         stream = StreamId(child.domain, origin, Lane.CONTROL)
         return stream if stream in state.streams else None
 
-    def _of_parent(self, state: State, child: Controller) -> StreamId | None:
+    def _of_parent(self, state: FederationState, child: Controller) -> StreamId | None:
         """Returns a stream that a controller above the parent wrote in the child's domain."""
         above = [
             stream

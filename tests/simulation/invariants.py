@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from federation.events.causality import covers
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
-from federation.events.merge import concurrent_writes
-from federation.state.deletions import VALUES
-from federation.state.state import State
+from federation.events.merge import conflicting_writes
+from federation.state.deletions import VALUE_ASPECTS
+from federation.state.state import FederationState
 from federation.writes.due_records import conflicts_due
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
@@ -67,7 +67,7 @@ def check_remaining(fleet: Fleet) -> None:
 class _Void:
     """What revocations make void, computed independently of the core from the revocations at the root."""
 
-    def __init__(self, fleet: Fleet, root: State) -> None:
+    def __init__(self, fleet: Fleet, root: FederationState) -> None:
         self._seals: defaultdict[str, list[Any]] = defaultdict(list)
         for commit in map(root.validity.truncations.filter_commit, fleet.root.log.commits):
             for run in commit.runs:
@@ -99,7 +99,7 @@ class _Void:
         return self.covers(StreamId(key.domain, dot.origin, key.aspect.lane), dot.sequence)
 
 
-def _check_void(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
+def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
     """I10: no void event has an effect anywhere."""
     for name, state in states.items():
         for stream, held in state.streams.items():
@@ -114,7 +114,7 @@ def _check_void(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
                     _fail("I10", f"{name} has {key} by {write.dot}, which is void")
 
 
-def _state(controller: Controller) -> State:
+def _state(controller: Controller) -> FederationState:
     leader = controller.leader
     if leader is None:
         raise InvariantViolated("I15", f"{controller.name} has no leader")
@@ -138,7 +138,7 @@ def _fail(invariant: str, message: str) -> None:
     raise InvariantViolated(invariant, message)
 
 
-def _check_level(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I15: all sessions are connected, everything has arrived, and nothing waits."""
     for child in fleet.children:
         if not child.is_linked:
@@ -176,14 +176,14 @@ def _check_level(fleet: Fleet, states: dict[str, State]) -> None:
                 )
 
 
-def _counting(state: State, stream: StreamId) -> int:
+def _counting(state: FederationState, stream: StreamId) -> int:
     """Returns how much of a stream is there, without void events."""
     limit = state.limit(stream)
     received = state.received(stream)
     return received if limit is None else min(received, limit.last)
 
 
-def _check_authority(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_authority(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I5: all controllers that know a domain know the same master-of-record."""
     for child in fleet.children:
         assert child.parent is not None
@@ -195,7 +195,7 @@ def _check_authority(fleet: Fleet, states: dict[str, State]) -> None:
                 _fail("I5", f"{child.name} and its parent differ on who holds {domain}")
 
 
-def _view(state: State) -> View:
+def _view(state: FederationState) -> View:
     view: defaultdict[str, dict[Key, tuple[Any, ...]]] = defaultdict(dict)
     for key, siblings in state.table.items():
         winner = state.winner(key)
@@ -209,7 +209,7 @@ def _view(state: State) -> View:
     return view
 
 
-def _check_convergence(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I1: controllers that share a domain have the same concurrent values and the same winners. They know the same
     confirmations of writes made under autonomy.
     """
@@ -257,7 +257,7 @@ def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
     return {(w.origin, w.sequence) for w in listed if seen.get(w.origin, 0) < w.sequence}
 
 
-def _check_losses(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
+def _check_losses(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
     """I2: a value that no other writer had seen still exists. Values that lost or were resolved are in a conflict
     record of the master-of-record.
     """
@@ -271,7 +271,7 @@ def _check_losses(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
             _fail("I2", f"{key}: {sorted(standing)} stand, not {sorted(expected)}")
         if not key.aspect.contested:
             continue
-        rivals = concurrent_writes(key, root.siblings(key), root.rank)
+        rivals = conflicting_writes(key, root.siblings(key), root.rank)
         if rivals:
             pairs[key].append(tuple(r.dot for r in rivals))
         pairs[key].extend(w.resolves for w in writes if w.resolves)
@@ -290,7 +290,7 @@ def _check_losses(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
                 )
 
 
-def _check_deletions(fleet: Fleet, root: State) -> None:
+def _check_deletions(fleet: Fleet, root: FederationState) -> None:
     """I2: a deletion does not remove a change that its writer had not seen."""
     deleted = fleet.history.deleted
     for key, deletions in root.table.items():
@@ -303,7 +303,7 @@ def _check_deletions(fleet: Fleet, root: State) -> None:
             (StreamId(key.domain, w.origin, Lane.CONTROL), w.sequence, w.stamp) for w in deletions
         ]
         seen = [deleted[place] for place in places]
-        for aspect in VALUES:
+        for aspect in VALUE_ASPECTS:
             for write in root.siblings(Key(*key[:2], aspect)):
                 if not any(covers(context, write.dot) for context in seen):
                     _fail(
@@ -311,7 +311,7 @@ def _check_deletions(fleet: Fleet, root: State) -> None:
                     )
 
 
-def _recorded(state: State, key: Key) -> list[list[Dot]]:
+def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
     return [
         [Dot(Origin(s.controller, s.incarnation), s.sequence) for s in write.body().siblings]
         for recorded_key, write in state.conflicts.recorded.values()
@@ -352,7 +352,7 @@ def _forked_authorities(fleet: Fleet) -> frozenset[str]:
     return frozenset(domain for (domain, _), stamps in begun.items() if len(stamps) > 1)
 
 
-def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I6: the value of an earlier master-of-record never wins against its successor's. Within one tenure, the
     conflict strategies that the writers knew decide.
     """
@@ -391,7 +391,7 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
 
 
 def _check_strategy(
-    root: State, key: Key, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
+    root: FederationState, key: Key, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
 ) -> None:
     """Checks the order of two values of one tenure, whatever the domain's strategy is by now.
 
@@ -417,12 +417,12 @@ def _check_strategy(
         _fail("I6", f"{key}: {winner.dot} ({won}) wins against {loser.dot} ({lost})")
 
 
-def _check_clocks(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I7: no write has an effective time in the future, and no write of another controller is later than the root can
     explain from its time of receipt.
     """
     root = states[fleet.root.name]
-    now = stamp_of(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
+    now = ms_to_hlc(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings if key.domain not in SHARED_IDS else ():
@@ -465,7 +465,7 @@ def _check_requests(fleet: Fleet, void: _Void) -> None:
                     _fail("I9", f"{request_id} was executed again at {place}, having seen {other}")
 
 
-def _check_audit(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
+def _check_audit(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
     """I12: the root has an audit entry for every client's write, from the controller that executed it."""
     root = states[fleet.root.name]
     audited = {
@@ -480,7 +480,7 @@ def _check_audit(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
                 _fail("I12", f"{request_id}, executed as {stream} {sequence}, has no audit entry")
 
 
-def _check_replay(fleet: Fleet, states: dict[str, State]) -> None:
+def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """A replay of a random controller's log must give the same state as its leader has."""
     controller = fleet.world.chance.choice(fleet.controllers)
     fresh = ObservedState(controller.name, VERIFIER, ROOT.public_key, fleet.history)

@@ -6,7 +6,7 @@ import hashlib
 import hmac
 from functools import cache
 
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 
 
 class KeyedHashSigner:
@@ -14,7 +14,7 @@ class KeyedHashSigner:
 
     def __init__(self, name: str) -> None:
         self.public_key = hashlib.sha256(name.encode()).digest()
-        self._key_id = key_id_of(self.public_key)
+        self._key_id = compute_key_id(self.public_key)
 
     @property
     def key_id(self) -> str:

@@ -16,9 +16,15 @@ from controller.fleet.facts import home_of
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
 from federation.events.codec import Write
-from federation.events.identifiers import Key, controller_id_of
-from federation.state.moves import COPIED_PHASES, known_moves, leaving, pause_reason, reply_to
-from federation.state.state import State
+from federation.events.identifiers import Key, controller_id_for_domain
+from federation.state.moves import (
+    COPIED_PHASES,
+    find_outgoing_move,
+    known_moves,
+    pause_reason,
+    read_reply,
+)
+from federation.state.state import FederationState
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes, nodes_left
 from federation.writes.moves import Phase, Trigger
@@ -189,13 +195,15 @@ class Moving:
             is_asked = asked.get(Phase(move.phase)) == me.domain
             if (
                 is_asked
-                and not reply_to(state, move, me.domain).order_id
+                and not read_reply(state, move, me.domain).order_id
                 and not pause_reason(state, me.domain)
             ):
                 replica.submit(partial(self._reply, me, move), _ignore)
-        left = leaving(state, me.domain)
+        left = find_outgoing_move(state, me.domain)
         if left is not None and left.phase in COPIED_PHASES and self._successor is None:
-            self._successor = self._fleet.switch(me, controller_id_of(self._domain), self._parent)
+            self._successor = self._fleet.switch(
+                me, controller_id_for_domain(self._domain), self._parent
+            )
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
     def _lead(self, replica: Replica, move: DomainMove) -> None:
@@ -217,7 +225,7 @@ class Moving:
 
     def _reply(self, me: Controller, move: DomainMove, proposal: Proposal) -> None:
         state = proposal.state
-        if reply_to(state, move, me.domain).order_id or moves.current(state, move) != move:
+        if read_reply(state, move, me.domain).order_id or moves.current(state, move) != move:
             return
         if Phase(move.phase) == Phase.ORDERED:
             moves.reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
@@ -285,7 +293,9 @@ class Moving:
             and each.body() == value.body()
         ]
 
-    def _check_copies(self, key: Key, coordinator: State, successor: State) -> None:
+    def _check_copies(
+        self, key: Key, coordinator: FederationState, successor: FederationState
+    ) -> None:
         new_key = self._new(key)
         for value in coordinator.siblings(key):
             copies = self._copies(key, value)
@@ -314,12 +324,12 @@ def _carry(subject: str, proposal: Proposal) -> None:
         proposal.close()
 
 
-def _has(state: State, key: Key, write: Write) -> bool:
+def _has(state: FederationState, key: Key, write: Write) -> bool:
     """Tells whether a write is a value of its key, or a write that has seen it is."""
     return any(s.dot == write.dot or covers(s.context, write.dot) for s in state.siblings(key))
 
 
-def _state(controller: Controller) -> State:
+def _state(controller: Controller) -> FederationState:
     assert controller.leader is not None
     return controller.leader.state
 

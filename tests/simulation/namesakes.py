@@ -15,8 +15,8 @@ from controller.fleet.facts import exists, home_of
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.names import is_stranded, lost_in
-from federation.state.state import State
+from federation.state.names import domains_with_collision, is_stranded
+from federation.state.state import FederationState
 from federation.sync.name_claims import serves_another
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
@@ -73,7 +73,12 @@ class Namesakes:
         parents = [d for d in table.records if table.is_decided_by(controller.name, d)]
         # After a restore, a controller may not know any more that it has used the id.
         is_used = any(by is controller and path[-1] == domain for by, path in self._declared)
-        if not parents or is_used or domain in table.records or lost_in(state, f"domains/{domain}"):
+        if (
+            not parents
+            or is_used
+            or domain in table.records
+            or domains_with_collision(state, f"domains/{domain}")
+        ):
             return
         parent = world.chance.choice(parents)
         served_by = "shared-control" if world.happens(SERVED) else ""
@@ -92,7 +97,7 @@ class Namesakes:
         self._declared.append(Declared(controller, (*path, domain)))
         world.trace(f"{controller.name} declares {domain} below {parent} {served_by}")
 
-    def _own_domains(self, controller: Controller, state: State) -> Iterator[str]:
+    def _own_domains(self, controller: Controller, state: FederationState) -> Iterator[str]:
         for by, path in self._declared:
             if by is controller and state.authority.path_of(path[-1]) == path:
                 yield path[-1]
@@ -151,7 +156,7 @@ class Namesakes:
             self._check_reach(declared, states)
         _check_node_owner(root)
 
-    def _check_reach(self, declared: Declared, states: Mapping[str, State]) -> None:
+    def _check_reach(self, declared: Declared, states: Mapping[str, FederationState]) -> None:
         at, path = declared
         domain = path[-1]
         if states[at.name].authority.path_of(domain) != path:
@@ -160,14 +165,15 @@ class Namesakes:
             above = self._fleet.controllers[at.parent]
             ends = (states[at.name], states[above.name])
             if any(
-                all(at.domain in lost_in(end, f"domains/{each}") for end in ends) for each in path
+                all(at.domain in domains_with_collision(end, f"domains/{each}") for end in ends)
+                for each in path
             ):
                 return
             if ends[1].authority.path_of(domain) != path:
                 _fail(f"{'/'.join(path)} does not reach {above.name}, and no clash is recorded")
             at = above
 
-    def _check_own_node(self, state: State) -> None:
+    def _check_own_node(self, state: FederationState) -> None:
         own = self._fleet.by_name[state.controller].domain
         if state.winner(Key(own, NODE, PLACEMENT)) is not None:
             home = home_of(state, NODE)
@@ -176,11 +182,11 @@ class Namesakes:
                 _fail(f"{state.controller} has lost its own {NODE} to {home}")
 
 
-def _name_of(state: State, domain: str) -> str:
+def _name_of(state: FederationState, domain: str) -> str:
     return "/".join(state.authority.path_of(domain) or ())
 
 
-def _check_meanings(state: State) -> None:
+def _check_meanings(state: FederationState) -> None:
     for domain in SHARED_IDS:
         said = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
         reports = state.siblings(Key(domain, "nodes/n0", ACTUAL_STATE))
@@ -192,7 +198,7 @@ def _check_meanings(state: State) -> None:
             _fail(f"{state.controller} holds back {stream}: {state.streams[stream].waiting_reason}")
 
 
-def _check_node_owner(root: State) -> None:
+def _check_node_owner(root: FederationState) -> None:
     """Each node keeps the name of its creator, so the check needs no chains of moves."""
     places: dict[str, set[str]] = {}
     visible = set()
@@ -201,7 +207,7 @@ def _check_node_owner(root: State) -> None:
         places.setdefault(spec.display_name, set()).add(domain)
         if PLACEMENT.require(root, domain, NODE).domain == domain:
             visible.add(spec.display_name)
-    lost = set(lost_in(root, NODE))
+    lost = set(domains_with_collision(root, NODE))
     owners = {creator for creator in visible if not places[creator] & lost}
     if len(owners) > 1:
         _fail(f"the nodes of {sorted(owners)} have one id, and no clash is recorded")

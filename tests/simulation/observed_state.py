@@ -9,14 +9,14 @@ from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.streams import ReceivedRun
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.world import InvariantViolated
 
 
-class ObservedState(State):
-    """A `State` that checks the order and the conditions of each effect."""
+class ObservedState(FederationState):
+    """A `FederationState` that checks the order and the conditions of each effect."""
 
     def __init__(
         self,

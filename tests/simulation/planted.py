@@ -30,18 +30,18 @@ from controller.features.rollouts import run as run_module
 from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import guard, membership
-from federation.events.clock import HybridClock, stamp_of
+from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
-from federation.events.merge import Siblings, Weight, weight_of
+from federation.events.merge import Siblings, Weight, write_weight
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import Bounds
+from federation.rules.bounds import StreamRestrictions
 from federation.rules.keys import KeyRing
-from federation.rules.validity import Validity
+from federation.rules.validity import ValidityChecker
 from federation.state.conflicts import ConflictLedger
-from federation.state.progress import Progress
-from federation.state.state import State
+from federation.state.progress import RunApplier
+from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
-from federation.storage.retention import Superseded
+from federation.storage.retention import SupersededEventFinder
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.writes.domains import KnownStrategies
@@ -104,7 +104,7 @@ def _merge_dropping_losers(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _last_come_wins(original: Callable[..., Any]) -> Callable[..., Any]:
-    def winner(state: State, key: Any) -> Any:
+    def winner(state: FederationState, key: Any) -> Any:
         held = state.siblings(key)
         return held[-1] if held else None
 
@@ -172,11 +172,11 @@ def _ignore_marks(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _rank_by_present_strategy(original: Callable[..., Any]) -> Callable[..., Any]:
-    def rank(state: State, key: Any, write: Any) -> Any:
+    def rank(state: FederationState, key: Any, write: Any) -> Any:
         if write.aspect not in ("policy", "desired_state", "node_spec"):
             return original(state, key, write)
         present = KnownStrategies(state).is_last_write_wins(key.domain, key.aspect)
-        weight = weight_of(unconfirmed=write.unconfirmed, last_write_wins=present)
+        weight = write_weight(unconfirmed=write.unconfirmed, last_write_wins=present)
         return original(state, key, write)._replace(weight=weight)
 
     return rank
@@ -190,7 +190,7 @@ def _lift_only_the_master(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
     def tick(clock: Any, wall_ms: int) -> int:
-        clock.last = max(clock.last + 1, stamp_of(wall_ms))
+        clock.last = max(clock.last + 1, ms_to_hlc(wall_ms))
         return int(clock.last)
 
     return tick
@@ -201,7 +201,7 @@ def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
-    def evaluate(peer: str, stream: Any, run: Any, state: State, reason: str) -> Any:
+    def evaluate(peer: str, stream: Any, run: Any, state: FederationState, reason: str) -> Any:
         return original(peer, stream, run, state, reason)._replace(receipt=Receipt.QUARANTINED)
 
     return evaluate
@@ -270,7 +270,7 @@ def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]
 
 
 PLANTED: dict[str, PlantedBug] = {
-    "last-come-wins": PlantedBug("I1", State, "winner", _last_come_wins),
+    "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
     "merge-drops-losers": PlantedBug("I2", state_module, "merge", _merge_dropping_losers),
     "deletions-hide-changes": PlantedBug("I2", state_module, "lost_values", _always(())),
@@ -278,29 +278,31 @@ PLANTED: dict[str, PlantedBug] = {
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
-    "current-values-removed": PlantedBug("I3", Superseded, "_scan_run", _remove_current_values),
+    "current-values-removed": PlantedBug(
+        "I3", SupersededEventFinder, "_scan_run", _remove_current_values
+    ),
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug(
         "I5", transfers_module, "next_record", _transfer_under_the_same_term
     ),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
-    "terms-unranked": PlantedBug("I6", State, "rank", _rank_without(term=())),
-    "later-wins": PlantedBug("I6", State, "rank", _rank_without(weight=Weight.EQUAL)),
+    "terms-unranked": PlantedBug("I6", FederationState, "rank", _rank_without(term=())),
+    "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.EQUAL)),
     "master-always-wins": PlantedBug("I6", state_module, "weight_of", _ignore_marks),
-    "strategy-turns-winners": PlantedBug("I6", State, "rank", _rank_by_present_strategy),
+    "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
     "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "note_clock_set_back", _always(None)),
-    "apply-twice": PlantedBug("I9", Progress, "_apply_run", _apply_last_twice),
+    "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "master_of", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "not_executed", _always(None)),
     "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
     "old-keys-good": PlantedBug("I10", KeyRing, "_is_ended", _always(False)),
-    "sealed-goes-on": PlantedBug("I10", Bounds, "limit", _always(None)),
-    "void-stands": PlantedBug("I10", Validity, "_has_invalid_events", _always(False)),
+    "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
+    "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(
         "I15", receipt_module, "_check_other_version", _refuse_other_versions
     ),
@@ -362,7 +364,7 @@ PLANTED: dict[str, PlantedBug] = {
     ),
     "copies-in-plaintext": PlantedBug("I33", cipher_module, "AESSIV", _always(_NoCipher())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
-    "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
+    "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),
 }
 
 

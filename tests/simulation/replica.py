@@ -15,7 +15,7 @@ from federation.events.aspects import KEY_SUCCESSION
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
 from federation.rules.bounds import KnownInvalidations
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.sync.settings import PeerRole
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Built, Proposal
@@ -359,7 +359,7 @@ class Replica:
             else None
         )
 
-    def _reach_log(self, life: int, built: Built, known: tuple[State, Origin]) -> None:
+    def _reach_log(self, life: int, built: Built, known: tuple[FederationState, Origin]) -> None:
         """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`
         is what the writer knew, and its origin.
         """
@@ -375,7 +375,7 @@ class Replica:
         else:
             self.world.after(1, self._wake_for, life, self._refused, (built,))
 
-    def _note_commit(self, built: Built, state: State, origin: Origin) -> None:
+    def _note_commit(self, built: Built, state: FederationState, origin: Origin) -> None:
         fleet = self.controller.fleet
         fleet.history.note_commit(self.controller.name, built)
         for run in built.prepared.values():

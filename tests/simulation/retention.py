@@ -5,8 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from federation.events.identifiers import StreamId
-from federation.state.state import State
-from federation.storage.retention import IsOld, Superseded, may_shorten, shorten
+from federation.state.state import FederationState
+from federation.storage.retention import (
+    IsExpired,
+    SupersededEventFinder,
+    can_compact,
+    compact_commits,
+)
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 
@@ -46,15 +51,20 @@ class Retention:
         self.shorten(controller, leader.state, first, end, is_old)
 
     def shorten(
-        self, controller: Controller, state: State, first: int, end: int, is_old: IsOld
+        self,
+        controller: Controller,
+        state: FederationState,
+        first: int,
+        end: int,
+        is_old: IsExpired,
     ) -> None:
         """Removes what was replaced long ago from the commits from `first` to `end` (exclusive)."""
         log = controller.log
-        superseded = Superseded(partial(may_shorten, state, controller.domain), is_old)
+        superseded = SupersededEventFinder(partial(can_compact, state, controller.domain), is_old)
         for commit in reversed(log.commits[first:end]):
             superseded.scan(commit)
         if superseded.events:
-            log.shorten(first, shorten(log.commits[first:end], superseded.events))
+            log.shorten(first, compact_commits(log.commits[first:end], superseded.events))
             removed = sum(map(len, superseded.events.values()))
             self._fleet.history.figures.removed += removed
             self._fleet.world.trace(f"{removed} old events leave the log of {controller.name}")

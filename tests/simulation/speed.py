@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.run import play
@@ -47,7 +47,7 @@ def _replay(logs: list[tuple[str, list[bytes]]]) -> float:
     """Returns the seconds that one replica needs to merge the events that the root of each fleet received."""
     began_s = time.perf_counter()
     for controller, log in logs:
-        state = State(controller, VERIFIER, ROOT.public_key)
+        state = FederationState(controller, VERIFIER, ROOT.public_key)
         for data in log:
             commit = event_pb2.Commit.FromString(data)
             state.apply(commit.offset, commit)

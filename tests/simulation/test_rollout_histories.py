@@ -15,7 +15,7 @@ from controller.fleet.rollouts.jobs import MAX_TTL_MS
 from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
-from federation.state.progress import Progress
+from federation.state.progress import RunApplier
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -326,13 +326,13 @@ def test_a_new_tag_does_not_bring_a_paused_revision(story: Story) -> None:
 def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
     """A move does not wait for the destination."""
     story.roll_out(DEFAULTS, {"sip.version": 1}, staged=False)
-    advance, destination = Progress.advance, story.replica(B).state.controller
+    advance, destination = RunApplier.advance, story.replica(B).state.controller
 
-    def delay_root_events(progress: Progress, stream: Any, *arguments: Any) -> None:
+    def delay_root_events(progress: RunApplier, stream: Any, *arguments: Any) -> None:
         if (progress.controller, stream.domain) != (destination, ROOT):
             advance(progress, stream, *arguments)
 
-    with patch.object(Progress, "advance", delay_root_events):
+    with patch.object(RunApplier, "advance", delay_root_events):
         story.users.edit(SIP, {"sip.version": 2}, staged=False)
         story.run_until(lambda: restarts(story.a) == [1, 2])
         story.users.move(story.a, B)

@@ -18,7 +18,7 @@ from typing import Any
 from controller.replica.shortening import REPORTED_ASPECTS
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Aspect, Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation import invariants
 from tests.simulation.backups import Backup, Backups
@@ -167,7 +167,7 @@ class Year:
         days = REPORTS_DAYS if is_report else STATE_DAYS
         return time_ms < self._world.wall_ms - days * DAY_MS
 
-    def _check_history(self, controller: Controller, state: State) -> None:
+    def _check_history(self, controller: Controller, state: FederationState) -> None:
         """Of the reports from before the history, only the last one of each node is left.
 
         Streams that were repaired after a restore stay complete.
@@ -190,13 +190,13 @@ class Year:
                 )
 
 
-def size_of(state: State) -> int:
+def size_of(state: FederationState) -> int:
     """Returns how many elements all collections of a state have.
 
     Arrays do not count: the index of a stream has an entry for each run, and shrinks only when the log is replayed.
     """
     # The simulation notes more in the same object.
-    names = vars(State(state.controller, VERIFIER, ROOT.public_key))
+    names = vars(FederationState(state.controller, VERIFIER, ROOT.public_key))
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
         each = left.pop()

@@ -19,7 +19,7 @@ from controller.fleet.facts import digest_of, siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.bundles import BundleChecker, RunStatus, Selection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -41,7 +41,7 @@ class Observer:
     """Takes runs in, one commit each; writes nothing of its own."""
 
     def __init__(self, domain: str) -> None:
-        self.state = State("observer", VERIFIER, ROOT_KEY.public_key)
+        self.state = FederationState("observer", VERIFIER, ROOT_KEY.public_key)
         self._identity = Identity("observer", domain, 1)
         self._clock = HybridClock()
         self._commits = 0
@@ -61,21 +61,21 @@ class AnyKey:
         return True
 
 
-def replayed(controller: Controller, commits: int | None = None) -> State:
-    state = State(controller.name, VERIFIER, ROOT_KEY.public_key)
+def replayed(controller: Controller, commits: int | None = None) -> FederationState:
+    state = FederationState(controller.name, VERIFIER, ROOT_KEY.public_key)
     for data in controller.log.data[:commits]:
         commit = controller.parse(data)
         state.apply(commit.offset, commit)
     return state
 
 
-def scope_of(parent: Controller, child: Controller, state: State) -> LinkScope:
+def scope_of(parent: Controller, child: Controller, state: FederationState) -> LinkScope:
     scope = LinkScope(state, parent.domain, parent.name, PeerRole.CHILD)
     scope.peer, scope.peer_domain = child.name, child.domain
     return scope
 
 
-def by_link(parent: Controller, child: Controller) -> State:
+def by_link(parent: Controller, child: Controller) -> FederationState:
     observer, state = Observer(child.domain), replayed(parent)
     scope = scope_of(parent, child, state)
     for data in parent.log.data:
@@ -90,7 +90,7 @@ def by_link(parent: Controller, child: Controller) -> State:
 
 def by_bundles(
     parent: Controller, child: Controller, chance: random.Random, directory: Path
-) -> State:
+) -> FederationState:
     """The parent exports some times in the course of its history, the last time at its end; nothing is acknowledged
     but what an earlier file in the same hands held.
     """
@@ -116,7 +116,7 @@ def by_bundles(
 
 def selected(
     parent: Controller,
-    state: State,
+    state: FederationState,
     scope: LinkScope,
     held: dict[StreamId, int],
     chance: random.Random,
@@ -164,7 +164,7 @@ def taken_in(data: bytes, observer: Observer) -> bool:
     return True
 
 
-def left_behind(state: State) -> dict[str, Any]:
+def left_behind(state: FederationState) -> dict[str, Any]:
     """What a state holds, but for offsets in a log of its own."""
     return {
         "streams": {

@@ -18,13 +18,13 @@ from controller.replica.genesis import make_genesis
 from federation.events import aspects
 from federation.events.aspects import GENESIS
 from federation.events.chain import chain_start, seal_message
-from federation.events.clock import HybridClock, wall_ms_of
+from federation.events.clock import HybridClock, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Identity, Key, Lane, Origin, StreamId
-from federation.events.merge import etag_of
+from federation.events.merge import compute_etag
 from federation.rules.root_succession import genesis_message
-from federation.state.conflicts import DueConflict, conflict_record
-from federation.state.state import State
+from federation.state.conflicts import UnrecordedConflict, build_conflict_record
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -52,7 +52,9 @@ class Controller:
     def __init__(self, domain: str, signer: Ed25519Signer) -> None:
         self.identity = Identity(f"{domain}-control", domain, 1)
         self.signer = signer
-        self.state = State(self.identity.controller, Ed25519Verifier(), ROOT_KEY.public_key)
+        self.state = FederationState(
+            self.identity.controller, Ed25519Verifier(), ROOT_KEY.public_key
+        )
         self.clock = HybridClock()
         self.commits: list[tuple[event_pb2.Commit, bytes]] = []
 
@@ -113,7 +115,7 @@ def describe(label: str, write: Write) -> dict[str, str]:
     return {
         f"{label}: number": str(write.sequence),
         f"{label}: stamp": f"{write.stamp:#x}",
-        f"{label}: milliseconds": str(wall_ms_of(write.stamp)),
+        f"{label}: milliseconds": str(hlc_to_ms(write.stamp)),
         f"{label}: context": dots(write),
         f"{label}: term": ".".join(map(str, write.term)),
     }
@@ -140,7 +142,7 @@ def worked_example() -> dict[str, str]:
     assert {s.dot for s in siblings} == {mine.dot, theirs.dot}
     assert root.state.winner(POLICY) == winner
     (due,) = zone.state.conflicts.records_due()
-    etag = etag_of(siblings, winner)
+    etag = compute_etag(siblings, winner)
 
     restored = zone.write_policy("v2-zone", BEGIN_MS + 120_000)
     assert zone.state.siblings(POLICY) == (restored,)
@@ -171,8 +173,8 @@ def worked_example() -> dict[str, str]:
     }
 
 
-def record_siblings(zone: Controller, due: DueConflict) -> str:
-    record = conflict_record(due, zone.state.rank, resolved=False)
+def record_siblings(zone: Controller, due: UnrecordedConflict) -> str:
+    record = build_conflict_record(due, zone.state.rank, resolved=False)
     return ", ".join(f"{s.controller}:{s.sequence}" for s in record.siblings)
 
 

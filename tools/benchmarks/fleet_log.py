@@ -21,7 +21,7 @@ from federation.errors import CorruptStore
 from federation.events.clock import HybridClock
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Identity
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
@@ -52,7 +52,9 @@ class _Forgotten:
 class FleetLogWriter:
     """Appends a fleet to the log of a stopped controller. Use `opened`."""
 
-    def __init__(self, state: State, identity: Identity, signer: Ed25519Signer, log: Log) -> None:
+    def __init__(
+        self, state: FederationState, identity: Identity, signer: Ed25519Signer, log: Log
+    ) -> None:
         self.events = 0
         self._state = state
         self._identity = identity
@@ -150,7 +152,7 @@ async def write_fleet_log(
     nodes: Iterator[NodeFacts],
 ) -> int:
     """Appends a fleet to the SQLite log at `path`. Returns the number of events."""
-    state = State(identity.controller, Ed25519Verifier(), root_key)
+    state = FederationState(identity.controller, Ed25519Verifier(), root_key)
     writer = FleetLogWriter(state, identity, signer, SqliteLog(path, "fleet-log"))
     await writer.take()
     try:

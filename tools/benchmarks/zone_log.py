@@ -18,7 +18,7 @@ from controller.eventlog.port import Head
 from controller.pki.signing import Ed25519Signer
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.internal.v1 import event_pb2
@@ -39,7 +39,9 @@ TRANSACTION_BYTES = 1024 * 1024
 class ZoneLogWriter:
     """Appends facts to a log that nobody else writes."""
 
-    def __init__(self, state: State, head: Head, identity: Identity, signer: Ed25519Signer) -> None:
+    def __init__(
+        self, state: FederationState, head: Head, identity: Identity, signer: Ed25519Signer
+    ) -> None:
         self.state = state
         self.head = head
         self.events = 0
@@ -91,7 +93,7 @@ async def write_zone_log(
     """Appends `count` facts to a zone's log in etcd. Its controller must be stopped."""
     log = EtcdLog(access, prefix)
     head = await log.open(os.urandom(16))
-    state = State(identity.controller, Ed25519Verifier(), root_key)
+    state = FederationState(identity.controller, Ed25519Verifier(), root_key)
     while commits := await log.read(state.next_offset, TRANSACTION_BYTES):
         for offset, data in commits:
             state.apply(offset, event_pb2.Commit.FromString(data))

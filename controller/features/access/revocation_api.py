@@ -28,7 +28,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.errors import InvalidField, OutOfReach
+from federation.errors import DomainOutOfScope, InvalidField
 from federation.events.aspects import REVOCATION
 from federation.events.identifiers import is_valid_id
 from souverix.v1 import revocation_pb2
@@ -118,7 +118,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         authority = self._state.authority
         if not authority.is_within(domain, self._own_domain):
             record = authority.records.get(domain)
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"domain {domain} is neither {self._own_domain} nor below it: ask "
                 f"{record.controller if record is not None else 'its controller'}, or one above that",
                 domain=domain,

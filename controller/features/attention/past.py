@@ -14,7 +14,7 @@ from controller.features.attention.scores import weight_of
 from controller.features.attention.sources import FactSources
 from controller.replica.replica import Replica
 from controller.rpc.past import everything_at, freshness_at
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
 
@@ -33,7 +33,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.of(subject, aspect)
-        return [write for write in transitions if wall_ms_of(write.stamp) <= time_ms]
+        return [write for write in transitions if hlc_to_ms(write.stamp) <= time_ms]
 
     def describe(source: str) -> Sequence[Condition]:
         return sources.evaluate(source)[1].conditions

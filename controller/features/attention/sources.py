@@ -23,8 +23,8 @@ from controller.fleet.facts import Facts, authority_in, state_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from federation.state.scan import Scan
-from federation.state.state import Applied, State
+from federation.state.scan import StateScan
+from federation.state.state import Applied, FederationState
 
 NODE_CHECKS: Final = declared(NodeCheck)
 _SUBJECT_CHECKS: Final = {check.evaluate.__name__: check for check in declared(SubjectCheck)}
@@ -53,7 +53,11 @@ class FactSources:
         """Begins a slice of work, in which nothing is written. Policies are cached until the next one."""
         self._context = context = self._context._replace(now_ms=now_ms)
         # A scan, so that reading a node does not put it into the cache.
-        facts = Scan(context.facts) if isinstance(context.facts, State) else context.facts
+        facts = (
+            StateScan(context.facts)
+            if isinstance(context.facts, FederationState)
+            else context.facts
+        )
         self._node_context = context._replace(facts=facts)
         self._analyzer = DriftAnalyzer(facts, now_ms)
         self._supply_policy = AdmissionPolicy(facts, now_ms)

@@ -26,7 +26,7 @@ from controller.rpc.watching import (
     ResumeTokens,
     settled_offset,
 )
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
 from souverix.v1 import audit_pb2, stream_pb2
@@ -80,7 +80,7 @@ class AuditService(Part):
             last = parse_cursor(page.after.removeprefix(_NAME_UNKNOWN))
         async with aclosing(reading.newest_first(last)) as entries:
             async for cursor, entry in entries:
-                if wall_ms_of(cursor.stamp) < query.start_ms:
+                if hlc_to_ms(cursor.stamp) < query.start_ms:
                     break
                 matching = entry if entry is not None and query.selects(entry) else None
                 is_full = (

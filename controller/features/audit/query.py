@@ -10,7 +10,7 @@ from controller.fleet.audit.names import audit_resource_name, canonical_name, ma
 from controller.fleet.facts import optional_ms
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import COMMAND, DECLARED
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import audit_pb2
 
 #: Where a name without entries is looked up.
@@ -28,7 +28,7 @@ class Query:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         request: audit_pb2.ListAuditEntriesRequest | audit_pb2.WatchAuditEntriesRequest,
         sees: Callable[[str], bool],
     ) -> None:

@@ -19,7 +19,7 @@ from controller.fleet.audit.verbs import action_verb
 from controller.fleet.facts import timestamp
 from controller.replica.replica import Replica
 from controller.rpc.paging import bad_token
-from federation.events.clock import stamp_of, wall_ms_of
+from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.streams import StreamState
@@ -51,7 +51,7 @@ class Cursor(NamedTuple):
 
 def cursor_at(wall_ms: int) -> Cursor:
     """Returns the position after which come the entries that were made before a time."""
-    return Cursor(stamp_of(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
+    return Cursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
 
 
 def parse_cursor(text: str) -> Cursor:
@@ -72,7 +72,7 @@ def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_p
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         sequence=sequence,
-        time=timestamp(wall_ms_of(event.stamp)),
+        time=timestamp(hlc_to_ms(event.stamp)),
         record=event.audit,
     )
     record = entry.record

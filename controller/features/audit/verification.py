@@ -20,7 +20,7 @@ from federation.events.chain import REMOVED, chain_start, matches_seal, seal_mes
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.audit_gaps import AuditGapFinder
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2
@@ -49,7 +49,7 @@ class Verification:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         signer: SigningKeys,
         verifier: Ed25519Verifier,
         is_wanted: Callable[[StreamId], bool],

@@ -43,11 +43,11 @@ from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
+from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
@@ -313,7 +313,7 @@ class CommandService(Part):
         return command if not request.states or states.intersection(request.states) else None
 
     def _cancellable(self, context: WriteContext, command_id: str) -> list[str]:
-        """Returns the domains in this controller's subtree with unfinished targets. Raises `OutOfReach` if none."""
+        """Returns the domains in this controller's subtree with unfinished targets. Raises `DomainOutOfScope` if none."""
         table = self._state.authority
         facts = context.proposal
         targets = targets_of(facts, command_id)
@@ -321,7 +321,7 @@ class CommandService(Part):
         domains = list(dict.fromkeys(each.domain for each in waiting))
         within = [domain for domain in domains if table.is_within(domain, self._own_domain)]
         if not within:
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"commands/{command_id} waits in {', '.join(domains)}, not in the subtree of {self._own_domain}; "
                 "cancel it at a controller above",
                 domain=domains[0],
@@ -332,7 +332,7 @@ class CommandService(Part):
 class _DeliveryView:
     """The view for a watch of one command's deliveries (`watching.View`). Its items are nodes."""
 
-    def __init__(self, state: State, command_id: str) -> None:
+    def __init__(self, state: FederationState, command_id: str) -> None:
         self._state = state
         self._command_id = command_id
         self._subject = subject_of_command(command_id)

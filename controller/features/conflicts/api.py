@@ -29,20 +29,20 @@ from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, NODE_SPEC, PLACEMENT
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.events.merge import (
     WIN_EXPLANATIONS,
     Siblings,
-    concurrent_writes,
-    conflict_id_of,
-    etag_of,
-    winner_of,
+    compute_conflict_id,
+    compute_etag,
+    conflicting_writes,
+    pick_winner,
 )
-from federation.state.conflicts import conflict_values, win_reason_of
-from federation.state.state import Applied, State
+from federation.state.conflicts import conflict_values, recorded_win_reason
+from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
 
@@ -228,7 +228,9 @@ def _covered_by(replica: Replica, request: Any) -> Callable[[str], bool]:
 class _View:
     """The view for a watch of conflicts (`watching.View`): open, new and resolved conflicts."""
 
-    def __init__(self, state: State, covers: Callable[[str], bool], *, resumes: bool) -> None:
+    def __init__(
+        self, state: FederationState, covers: Callable[[str], bool], *, resumes: bool
+    ) -> None:
         self._state = state
         self._covers = covers
         self._resumes = resumes
@@ -284,15 +286,15 @@ def conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
         resource=key.subject if has_own_name else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
         state=_state(facts, conflict_id),
-        record_time=timestamp(wall_ms_of(write.stamp)),
+        record_time=timestamp(hlc_to_ms(write.stamp)),
     )
     values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or a transfer may have turned the winner since the record was written.
         rank = state_of(facts).rank
-        values = conflict_values(key, concurrent_writes(key, facts.siblings(key), rank), rank)
+        values = conflict_values(key, conflicting_writes(key, facts.siblings(key), rank), rank)
     conflict.values.extend(_value(facts, key, each) for each in values)
-    if reason := win_reason_of(values):
+    if reason := recorded_win_reason(values):
         conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
     return conflict
 
@@ -306,7 +308,7 @@ def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflic
         unconfirmed=recorded.unconfirmed,
     )
     if recorded.effective_stamp:
-        value.write_time.CopyFrom(timestamp(wall_ms_of(recorded.effective_stamp)))
+        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded.effective_stamp)))
     event = _event_of(facts, key, recorded)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
@@ -329,8 +331,8 @@ def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
 
 def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
     """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
-    values = concurrent_writes(key, facts.siblings(key), state_of(facts).rank)
-    if values and conflict_id_of(key, tuple(each.dot for each in values)) == conflict_id:
+    values = conflicting_writes(key, facts.siblings(key), state_of(facts).rank)
+    if values and compute_conflict_id(key, tuple(each.dot for each in values)) == conflict_id:
         return values
     newer = state_of(facts).conflicts.open_keys.get(key) if values else None
     next_step = (
@@ -345,7 +347,7 @@ def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
 
 def _check_etag(facts: Facts, key: Key, expected: str) -> None:
     siblings = facts.siblings(key)
-    etag = etag_of(siblings, winner_of(key, siblings, state_of(facts).rank))
+    etag = compute_etag(siblings, pick_winner(key, siblings, state_of(facts).rank))
     check_etag(expected, etag, f"{key.subject} {key.aspect}")
 
 

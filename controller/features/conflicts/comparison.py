@@ -40,10 +40,10 @@ from federation.events.aspects import (
     NODE_SPEC,
     POLICY,
 )
-from federation.events.causality import Context, covers, join, meet
+from federation.events.causality import CausalContext, covers, join, meet
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
-from federation.events.merge import winner_of
+from federation.events.merge import pick_winner
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import conflict_pb2
 
@@ -154,7 +154,7 @@ class _History:
             raise _Blocker("the common version is unknown, because the node moved between domains")
         return sides
 
-    async def value_at(self, context: Context) -> Any:
+    async def value_at(self, context: CausalContext) -> Any:
         """Returns the effective value after the writes in `context`. It is empty before the first write."""
         if not context:
             return self._key.aspect.message()
@@ -163,7 +163,7 @@ class _History:
         known = join((write.context, write.dot) for write in newest)
         if not all(covers(known, dot) for dot in context):
             raise _Blocker(_NOT_RETAINED)
-        return winner_of(self._key, newest, self._state.rank).body()
+        return pick_winner(self._key, newest, self._state.rank).body()
 
     async def _retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:

@@ -60,8 +60,8 @@ from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
-from federation.state.names import lost_in
-from federation.state.state import Applied, State
+from federation.state.names import domains_with_collision
+from federation.state.state import Applied, FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import authority_key, transfer, transferable, unknown_target
 from souverix.internal.v1 import facts_pb2
@@ -120,7 +120,7 @@ class DomainView:
     """
 
     def __init__(
-        self, state: State, request: Any, read: Callable[[], Awaitable[DomainReader]]
+        self, state: FederationState, request: Any, read: Callable[[], Awaitable[DomainReader]]
     ) -> None:
         self._state = state
         self._request = request
@@ -162,7 +162,7 @@ class DomainView:
         return self._reader.show(item)
 
 
-def domains_in_scope(state: State, request: Any) -> list[str]:
+def domains_in_scope(state: FederationState, request: Any) -> list[str]:
     """Returns all domains ever known that a request covers, parents first. Raises `InvalidWrite` or `NotFound`."""
     table = state.authority
     lists_retired = getattr(request, "retired", False)
@@ -174,7 +174,7 @@ def domains_in_scope(state: State, request: Any) -> list[str]:
     return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
 
-def is_in_scope(state: State, request: Any, domain: str) -> bool:
+def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
     """Tells whether a request covers a domain. Without a subtree, it covers one domain and its children."""
     root = request.domain
     if not root or request.include_subtree:
@@ -442,7 +442,9 @@ def require_new(facts: Facts, domain: str, parent: str) -> None:
     """Raises `AlreadyExists` unless the id `domain` is free for a new child of `parent`."""
     subject = f"domains/{domain}"
     state = state_of(facts)
-    is_taken = state.authority.record_of(domain) is not None or lost_in(state, subject)
+    is_taken = state.authority.record_of(domain) is not None or domains_with_collision(
+        state, subject
+    )
     if is_taken or facts.siblings(authority_key(domain)):
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again",
@@ -453,7 +455,7 @@ def require_new(facts: Facts, domain: str, parent: str) -> None:
         raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID)
 
 
-def require_depth(state: State, parent: str) -> None:
+def require_depth(state: FederationState, parent: str) -> None:
     """Raises `InvalidWrite` if `parent` is too deep for a child, and `NotFound` if its depth is unknown."""
     path = state.authority.path_of(parent)
     if path is None:

@@ -37,9 +37,9 @@ from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import EXISTENCE, LINK_STATE
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import availability_pb2
 
@@ -169,7 +169,7 @@ class _Report:
         """Adds the present state of some nodes, and finds the events before it."""
         if self._nodes is not None:
             subjects = [each for each in subjects if self._nodes.has(each[1])]
-        scan = Scan(self._state, [subject for _, subject in subjects])
+        scan = StateScan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
             home, key = home_of(scan, subject), Key(domain, subject, LINK_STATE)
             write = scan.winner(key)
@@ -196,7 +196,7 @@ class _Report:
     def _add(self, ref: EventRef, event: event_pb2.Event) -> None:
         """Adds a transition, and continues with the one before it unless the node is finished."""
         subject, link = ref.key.subject, event.link_state
-        since_ms = optional_ms(link, "since") or wall_ms_of(event.stamp)
+        since_ms = optional_ms(link, "since") or hlc_to_ms(event.stamp)
         # A transition that was carried over from another domain follows once more, as the original.
         previous = 0 if event.HasField("moved_from") else link.previous_mode
         if not self._tallies[subject][1].add(link.mode, previous, since_ms):

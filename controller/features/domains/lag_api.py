@@ -14,7 +14,7 @@ from controller.replica.replica import Replica
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import domain_pb2
 
 MINUTE_MS = 60_000
@@ -77,7 +77,7 @@ def _with_floor(usual: Lag) -> Lag:
     )
 
 
-def controller_of(state: State, domain: str) -> str:
+def controller_of(state: FederationState, domain: str) -> str:
     """Returns the controller of a domain, or that of the nearest domain above that has one; "" if none is known."""
     return next(iter(state.authority.controllers_above(domain)), "")
 

@@ -24,7 +24,7 @@ from controller.replica.node_rules import NEW_ID, OPERATE, check_autonomy
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from federation.errors import AlreadyExists, InvalidField, WrongState
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
@@ -104,7 +104,7 @@ class ChildRegistration(Part):
     ) -> None:
         """Checks that a request describes the registered child. A key that has since been rotated still matches."""
         state, domain, controller = self._state, child.domain, child.controller
-        entitlements = state.keys.entitlements(controller, key_id_of(child.public_key))
+        entitlements = state.keys.entitlements(controller, compute_key_id(child.public_key))
         incarnations = [each.first_incarnation for each in entitlements if each.domain == domain]
         grant_key = f"to grant a new key, run `souverixctl federation grant-key {controller} KEY`"
         if not incarnations:

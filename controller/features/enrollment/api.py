@@ -44,7 +44,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.pending_grants import PendingGrants, admit_command, lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
-from federation.events.identifiers import controller_id_of
+from federation.events.identifiers import controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
 from souverix.join.token import Token
@@ -277,7 +277,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
     def _check_child_id(self, spec: enrollment_pb2.JoinTokenSpec, parent: str) -> None:
         """Raises `AlreadyExists` if a new child's id is taken, and `WrongState` if a child cannot be replaced."""
-        child, controller = spec.name, controller_id_of(spec.name)
+        child, controller = spec.name, controller_id_for_domain(spec.name)
         subject, why_not = f"domains/{child}", why_not_replaceable(self._state, child, parent)
         lost = {
             *self._grants.pending(),
@@ -376,7 +376,7 @@ def _check_machines(spec: enrollment_pb2.JoinTokenSpec) -> None:
 
 def _check_child(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(spec.name, "spec.name")
-    check_id(controller_id_of(spec.name), "spec.name")
+    check_id(controller_id_for_domain(spec.name), "spec.name")
     if spec.level and spec.level not in DOMAIN_KINDS:
         raise InvalidField("spec.level", "is regional, local or autonomous")
     if spec.replace and spec.level:

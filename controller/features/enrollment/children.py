@@ -25,8 +25,8 @@ from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
-from federation.events.chain import key_id_of
-from federation.events.identifiers import controller_id_of
+from federation.events.chain import compute_key_id
+from federation.events.identifiers import controller_id_for_domain
 from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
@@ -98,7 +98,7 @@ class ChildAdmission:
             else:
                 self._use_token(proposal, presented, record, key, request.signing_key, source)
             if replacement is not None:
-                subject = f"controllers/{controller_id_of(spec.name)}"
+                subject = f"controllers/{controller_id_for_domain(spec.name)}"
                 granted = KEY_GRANT.require(proposal, spec.name, subject)
                 replacement.incarnation = granted.first_incarnation
             # Signed before the commit, so that a failure does not use the token up.
@@ -113,7 +113,7 @@ class ChildAdmission:
         """Tells whether the child that used a token has been in sync in its session. Raises like `admit`."""
         self._replica.journal()  # Only the leader has sessions.
         record = self._read_token(self._replica.state, tokens.parse_token(token))
-        driver = self._links.syncing().get(controller_id_of(record.used_by))
+        driver = self._links.syncing().get(controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
     def _read_token(self, facts: Facts, presented: tokens.PresentedToken) -> tokens.Record:
@@ -137,8 +137,8 @@ class ChildAdmission:
                 f"the token has created domain {domain}, which is retired or deleted now",
                 domain=domain,
             )
-        controller = controller_id_of(domain)
-        if state.keys.is_revoked(controller, domain, key_id_of(signing_key), state.authority):
+        controller = controller_id_for_domain(domain)
+        if state.keys.is_revoked(controller, domain, compute_key_id(signing_key), state.authority):
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token has admitted {controller}, which was revoked or replaced since",
@@ -156,7 +156,7 @@ class ChildAdmission:
     ) -> None:
         """Drafts the use of the token, the child's facts and the audit entry. Raises `EnrollmentRejected`."""
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
-        controller, principal = controller_id_of(domain), f"token:{presented.id}"
+        controller, principal = controller_id_for_domain(domain), f"token:{presented.id}"
         certificate = issuer.signed(_issue_child, issuer, issuer.authority(), key, domain)
         record.certificate = to_der(certificate)
         stored = encrypt_record(record, self._replica.signer)
@@ -181,7 +181,7 @@ class ChildAdmission:
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={
                 "controller": controller,
-                "key_id": key_id_of(signing_key),
+                "key_id": compute_key_id(signing_key),
                 "fingerprint": fingerprint(certificate),
             },
         )
@@ -192,7 +192,7 @@ class ChildAdmission:
     ) -> None:
         """Drafts the new domain. Raises `EnrollmentRejected` if its id is taken."""
         state, domain = proposal.state, record.spec.name
-        reason = why_taken(state, domain, controller_id_of(domain), self._own_domain)
+        reason = why_taken(state, domain, controller_id_for_domain(domain), self._own_domain)
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",
@@ -230,7 +230,7 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
         key, (_issue_child(issuer, Authority(key, above), key.public_key(), domain), *above)
     )
     try:
-        child.issue(key.public_key(), Kind.CONTROLLER, controller_id_of(domain), now)
+        child.issue(key.public_key(), Kind.CONTROLLER, controller_id_for_domain(domain), now)
         check_constraints(child.certificates, now)
     except TrustError as error:
         raise _cannot_delegate(issuer, domain, error) from error

@@ -15,7 +15,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import JOIN_TOKEN
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import enrollment_pb2
 
 #: A person gets the roles of the name, whichever they are, and a replica gets the keys of the controller.
@@ -37,7 +37,7 @@ def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> b
     )
 
 
-def predates_revocation(state: State, domain: str, subject: str) -> bool:
+def predates_revocation(state: FederationState, domain: str, subject: str) -> bool:
     """Tells whether a token's controller was revoked since. Whoever has its old host may know the secret."""
     revoked = state.validity.bounds.sealed_incarnation
     origins = (write.origin for write in state.siblings(Key(domain, subject, JOIN_TOKEN)))

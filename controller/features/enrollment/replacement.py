@@ -21,10 +21,10 @@ from controller.fleet.twin.domain import is_known
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.replica.replica import Replica
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
-from federation.events.chain import key_id_of
-from federation.events.identifiers import controller_id_of
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.events.chain import compute_key_id
+from federation.events.identifiers import controller_id_for_domain
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import new_key, position_now, seal_of, streams_below
 from souverix.agent.v1 import join_pb2
@@ -37,7 +37,7 @@ from souverix.v1 import rotation_pb2
 MAX_LIST_BYTES = 8 * 1024
 
 
-def why_not_replaceable(state: State, domain: str, parent: str) -> str:
+def why_not_replaceable(state: FederationState, domain: str, parent: str) -> str:
     """Returns why the controller of `parent` cannot replace that of `domain`, or an empty string if it can."""
     table = state.authority
     record = table.record_of(domain)
@@ -46,8 +46,8 @@ def why_not_replaceable(state: State, domain: str, parent: str) -> str:
         return f"domain {domain} is retired, and ids are never used again"
     if record is None or not is_child or not is_known(state, domain):
         return f"{parent} has no child domain {domain}"
-    if record.controller != controller_id_of(domain):
-        return f"domain {domain} has no controller named {controller_id_of(domain)}"
+    if record.controller != controller_id_for_domain(domain):
+        return f"domain {domain} has no controller named {controller_id_for_domain(domain)}"
     if not table.is_decided_by(issuer := table.records[parent].controller, parent):
         return f"only the master-of-record of {parent} may revoke keys; transfer {parent} to {issuer} first"
     return ""
@@ -63,12 +63,12 @@ def draft_replacement(
     reason: str,
 ) -> None:
     """Drafts the change to a new `signing_key` and `ca` for the controller of `domain`. Raises `EnrollmentRejected`."""
-    state, controller = proposal.state, controller_id_of(domain)
+    state, controller = proposal.state, controller_id_for_domain(domain)
     if why := why_not_replaceable(state, domain, proposal.identity.domain):
         raise EnrollmentRejected("REPLACEMENT_REJECTED", why, domain=domain)
     trust = trust_of(proposal, domain) or DomainTrust.of(CertificateAuthority(domain=domain))
     old_cas = (*map(key_hash_of, trust.certificates), *trust.withdrawn)
-    if state.keys.knows(controller, key_id_of(signing_key)) or key_hash_of(ca) in old_cas:
+    if state.keys.knows(controller, compute_key_id(signing_key)) or key_hash_of(ca) in old_cas:
         raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
             f"{controller} has used one of these keys before; join with an empty data directory, and with a new "
@@ -109,7 +109,7 @@ def _with_only(
 async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
     """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
     state, report = replica.state, join_pb2.Replacement()
-    served = state.authority.domains_represented_by(controller_id_of(domain))
+    served = state.authority.domains_represented_by(controller_id_for_domain(domain))
     for each in state.authority.subtree_of(domain):
         for secret in secrets_in_domain(state, each):
             if domain_of(secret.key) in served:
@@ -118,7 +118,7 @@ async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
     for each in sorted(served):
         for subject in sorted(state.subjects_of(each, "nodes")):
             await asyncio.sleep(0)
-            facts, node = Scan(state), subject.removeprefix("nodes/")
+            facts, node = StateScan(state), subject.removeprefix("nodes/")
             if not exists(facts, each, subject):
                 continue
             if is_bound_to_certificate(facts, replica.revocations, each, node):

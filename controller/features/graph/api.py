@@ -37,7 +37,7 @@ from controller.sync.peer_view import PeerView
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id
-from federation.state.retirement import retired_after
+from federation.state.retirement import domains_retired_after
 from federation.sync.phases import Phase
 from federation.writes.placement import common_ancestor
 from souverix.v1 import graph_pb2
@@ -121,7 +121,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         if not request.HasField("as_of_time"):
             return (await self._filtered_reads(request, sees)).surroundings_of(request)
         time_ms, domain = past_time_ms(request), self._domain_of(request.root)
-        domains = DomainTree(self._state, retired_after(self._state, time_ms)).subtree(domain)
+        domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
+            domain
+        )
         facts = await everything_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         nodes = await self._selection(request, domains, sees)

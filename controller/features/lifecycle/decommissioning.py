@@ -24,7 +24,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.events.aspects import COMMAND, LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
@@ -72,7 +72,7 @@ class DecommissionReconciler(Reconciler[str]):
             for subject in columns.subjects(np.flatnonzero(mask)):
                 self.queue.add(subject)
             return POLL_INTERVAL_S
-        is_due = self._due(Scan(self.state), key) is not None
+        is_due = self._due(StateScan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 
     def _due(self, facts: Facts, subject: str) -> _Due | None:

@@ -11,7 +11,7 @@ from controller.fleet.node_flags import EXPIRES, may_be
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, lifecycle_pb2
@@ -44,7 +44,7 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     async def reconcile(self, key: Key) -> Outcome:
         """See `Reconciler.reconcile`."""
-        recorded = self._recorded(Scan(self.state), key)
+        recorded = self._recorded(StateScan(self.state), key)
         if recorded is None or not recorded.HasField("expire_time"):
             return None
         remaining_ms = recorded.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()

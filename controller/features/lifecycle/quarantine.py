@@ -23,7 +23,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2
@@ -62,7 +62,7 @@ class QuarantineReconciler(Reconciler[str]):
         if key == _ALL:
             self._requeue_all()
             return POLL_INTERVAL_S
-        is_due = self._decide(Scan(self.state), key) is not None
+        is_due = self._decide(StateScan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 
     def _requeue_all(self) -> None:

@@ -29,7 +29,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 
@@ -103,7 +103,7 @@ class LifecycleReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        due = self._due_transitions(Scan(self.state), key)
+        due = self._due_transitions(StateScan(self.state), key)
         return partial(self._transition, subject=key) if isinstance(due, list) else due
 
     def _transition(self, proposal: Proposal, subject: str) -> None:

@@ -31,7 +31,7 @@ from controller.rpc.services import Part
 from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
-from federation.events.identifiers import controller_id_of
+from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import is_binding, known_moves
 from federation.writes import moves
 from federation.writes.moves import OPEN_PHASES, Phase, Trigger
@@ -60,7 +60,7 @@ class MoveMethods(Part):
             reason=request.reason,
             coordinator=self._state.controller,
         )
-        check_id(controller_id_of(move.successor), "successor")
+        check_id(controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
         earlier = self._last_move(move.source, caller)
         is_repeat = earlier and (earlier.parent, earlier.successor) == (move.parent, move.successor)

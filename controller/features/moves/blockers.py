@@ -20,9 +20,9 @@ from federation.events.aspects import (
     PLACEMENT,
 )
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.moves import moves_in, reply_to
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.moves import moves_in_domain, read_reply
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.v1 import move_pb2, rollout_pb2
 
 #: Most ids in one sentence. The others are counted.
@@ -37,7 +37,9 @@ _IN_WAVES = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED
 _PENDING = (*_IN_WAVES, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 
-def blockers(state: State, source: str, ancestor: str, reader: str, now_ms: int) -> Iterator[str]:
+def blockers(
+    state: FederationState, source: str, ancestor: str, reader: str, now_ms: int
+) -> Iterator[str]:
     """Yields why a domain cannot move now. `ancestor` contains both parents; `reader` is the coordinator's domain."""
     table = state.authority
     if below := [each for each in table.children_of(source) if is_known(state, each)]:
@@ -48,7 +50,7 @@ def blockers(state: State, source: str, ancestor: str, reader: str, now_ms: int)
     if table.records[source].next_master:
         yield f"the authority over {source} is being transferred: wait for the end of that"
     yield from rotations(state, source)
-    for last in moves_in(state, source):
+    for last in moves_in_domain(state, source):
         if last.successor == source and last.open_writers:
             writers = some_of(last.open_writers, MAX_NAMED)
             yield f"{writers} may still write for {source} in {last.source}: wait for that move to close, or close it"
@@ -60,20 +62,20 @@ def blockers(state: State, source: str, ancestor: str, reader: str, now_ms: int)
         yield f"rollouts are not copied, and {some_of(rollouts, MAX_NAMED)} have not ended: wait, or abort them"
 
 
-def arrivals(state: State, domain: str) -> Iterator[str]:
+def arrivals(state: FederationState, domain: str) -> Iterator[str]:
     """Yields a blocker for each site that a domain has accepted as a child, and that is still on its way.
 
     Only the domain's own controller asks. It knows the moves of all coordinators, of which one may not believe the
     other.
     """
-    for move in moves_in(state, domain):
-        is_accepted = move.parent == domain and reply_to(state, move, domain).HasField("offer")
+    for move in moves_in_domain(state, domain):
+        is_accepted = move.parent == domain and read_reply(state, move, domain).HasField("offer")
         is_open = move.phase != move_pb2.MOVE_PHASE_CANCELLED
         if is_accepted and is_open and state.authority.path_of(move.successor) is None:
             yield f"{move.source} is moving below {domain}: cancel that move at {move.coordinator}, or this one"
 
 
-def rotations(state: State, domain: str) -> Iterator[str]:
+def rotations(state: FederationState, domain: str) -> Iterator[str]:
     """Yields a blocker for each authority that is being replaced, at or above a domain."""
     for trust in trust_along(state, domain):
         if trust.is_rotating:
@@ -108,7 +110,7 @@ def left_behind(nodes: list[str]) -> str:
     )
 
 
-def _open_commands(state: State, domain: str, now_ms: int) -> Iterator[str]:
+def _open_commands(state: FederationState, domain: str, now_ms: int) -> Iterator[str]:
     for subject in state.subjects_of(domain, "commands"):
         command = COMMAND.read(state, domain, subject)
         if command is not None and command.expire_time.ToMilliseconds() > now_ms:
@@ -117,7 +119,7 @@ def _open_commands(state: State, domain: str, now_ms: int) -> Iterator[str]:
                 yield command.command_id
 
 
-def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
+def _open_rollouts(state: FederationState, source: str, ancestor: str) -> Iterator[str]:
     """Yields the rollouts that are between waves, and the unfinished jobs that would not reach the successor."""
     for run in runs_in(state, source):
         record = run.key_in(run.owner).read(state)
@@ -132,10 +134,10 @@ def _open_rollouts(state: State, source: str, ancestor: str) -> Iterator[str]:
             yield f"{run.owner}/{run.id}"
 
 
-def _updating(state: State, domain: str) -> Iterator[str]:
+def _updating(state: FederationState, domain: str) -> Iterator[str]:
     """Yields the rollouts that update a node now. One that was aborted still completes these updates."""
     has_rollouts = any(state.subjects_of(domain, kind) for kind in ("runs", "jobruns"))
-    facts = Scan(state)
+    facts = StateScan(state)
     for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
         step = in_progress(assignment_of(facts, domain, subject))
         if step is not None and lives_in(facts, domain, subject):

@@ -18,7 +18,7 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.facts import Facts, exists, some_of
 from controller.fleet.revisions.history import histories_along
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2
@@ -49,7 +49,7 @@ class NodeChange(NamedTuple):
     values: str
 
 
-def released_policies(state: State, move: DomainMove) -> list[str]:
+def released_policies(state: FederationState, move: DomainMove) -> list[str]:
     """Returns the policies ("domain/id") that await approval in the source, if the move ends its requirement."""
     kept = [*path_to(state, move.ancestor), move.source]
     departed = [each for each in path_to(state, move.source) if each not in kept]
@@ -65,7 +65,7 @@ def released_policies(state: State, move: DomainMove) -> list[str]:
 class NodeChanges:
     """Compares the desired state of nodes below both parents."""
 
-    def __init__(self, state: State, move: DomainMove) -> None:
+    def __init__(self, state: FederationState, move: DomainMove) -> None:
         self._source = move.source
         self._before = policies_on_path(state, move.source)
         own = [each for each in self._before if each.domain == move.source]
@@ -88,7 +88,7 @@ class NodeChanges:
 
 
 def effects(
-    state: State, move: DomainMove, changes: Iterable[NodeChange], now_ms: int
+    state: FederationState, move: DomainMove, changes: Iterable[NodeChange], now_ms: int
 ) -> Iterator[str]:
     """Yields a sentence for each effect of a move that is not ordered yet."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
@@ -111,7 +111,7 @@ def effects(
         yield f"people with a certificate of {move.source} need one of {move.successor}"
 
 
-def _inherited(state: State, domain: str) -> Iterator[str]:
+def _inherited(state: FederationState, domain: str) -> Iterator[str]:
     for collection, label in _INHERITED.items():
         subjects = (s for s in state.subjects_of(domain, collection) if exists(state, domain, s))
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
@@ -126,7 +126,7 @@ def _inherited(state: State, domain: str) -> Iterator[str]:
         yield f"its {', '.join(rules)}"
 
 
-def _open_tokens(state: State, domain: str, now_ms: int) -> int:
+def _open_tokens(state: FederationState, domain: str, now_ms: int) -> int:
     records = (
         JOIN_TOKEN.read(state, domain, s) for s in state.subjects_of(domain, tokens.COLLECTION)
     )

@@ -10,9 +10,9 @@ from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import Facts
 from controller.fleet.revocation.nodes import is_node_revoked
 from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
-from federation.events.identifiers import Key, controller_id_of
-from federation.state.moves import reply_to
-from federation.state.state import State
+from federation.events.identifiers import Key, controller_id_for_domain
+from federation.state.moves import read_reply
+from federation.state.state import FederationState
 from federation.writes.moves import Phase, can_declare
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2, move_pb2
@@ -21,7 +21,7 @@ from souverix.v1 import enrollment_pb2, move_pb2
 MAX_TEXT_CHARACTERS = 1024
 
 
-def move_message(state: State, move: DomainMove) -> move_pb2.Move:
+def move_message(state: FederationState, move: DomainMove) -> move_pb2.Move:
     """Returns a move as clients see it."""
     return move_pb2.Move(
         domain=move.source,
@@ -69,7 +69,7 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
     )
 
 
-def _waiting_for(state: State, move: DomainMove) -> str:
+def _waiting_for(state: FederationState, move: DomainMove) -> str:
     match move.phase:
         case Phase.ORDERED | Phase.OFFERED if (
             move.coordinator == state.controller and not can_declare(state, move)
@@ -79,7 +79,7 @@ def _waiting_for(state: State, move: DomainMove) -> str:
             )
         case Phase.ORDERED:
             return _answer_of(state, move, move.parent, f"to accept {move.successor}")
-        case Phase.OFFERED if not reply_to(state, move, move.source).HasField("closed"):
+        case Phase.OFFERED if not read_reply(state, move, move.source).HasField("closed"):
             return _answer_of(state, move, move.source, f"to reach {move.parent} and stop writing")
         case Phase.OFFERED:
             return f"the last events of {move.source}"
@@ -91,10 +91,10 @@ def _waiting_for(state: State, move: DomainMove) -> str:
             of_all = f" of at most {known}" if known else ""
             return f"the copies: {moved}{of_all} nodes are moved"
         case Phase.COPIED:
-            return f"{controller_id_of(move.successor)} to start, and to receive the copies"
+            return f"{controller_id_for_domain(move.successor)} to start, and to receive the copies"
     return ""
 
 
-def _answer_of(state: State, move: DomainMove, domain: str, task: str) -> str:
-    problem = reply_to(state, move, domain).problem
+def _answer_of(state: FederationState, move: DomainMove, domain: str, task: str) -> str:
+    problem = read_reply(state, move, domain).problem
     return f"the controller of {domain} {task}" + (f", but {problem}" if problem else "")

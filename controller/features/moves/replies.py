@@ -23,8 +23,8 @@ from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
 from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT, RETIREMENT
-from federation.events.identifiers import controller_id_of
-from federation.state.moves import known_moves, reply_to
+from federation.events.identifiers import controller_id_for_domain
+from federation.state.moves import known_moves, read_reply
 from federation.state.state import Applied
 from federation.writes import moves
 from federation.writes.moves import START, Phase
@@ -82,7 +82,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         if move is None or move.phase not in self._steps:
             return None
         asked, step = self._steps[move.phase]
-        given = reply_to(self.state, move, self._domain)
+        given = read_reply(self.state, move, self._domain)
         is_answered = given.WhichOneof("answer") not in (None, "problem")
         if getattr(move, asked) != self._domain or is_answered:
             return None
@@ -148,7 +148,7 @@ class MoveReplies(Reconciler[tuple[str, int]]):
         key, now = new_tls_key(), issuer.now()
         authority = successor_authority(issuer.authority(), own, move, now)
         chain = await issuer.sign(
-            controller_chain, authority, own, key, controller_id_of(move.successor), now
+            controller_chain, authority, own, key, controller_id_for_domain(move.successor), now
         )
         name = dns_name_of(authority.path[:-1], own.identity.trust_domain)
         return ClientTls.of(Credentials(key, chain, own.roots), name)

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 
 T = TypeVar("T")
 
@@ -16,12 +16,12 @@ NODES_PER_SLICE = 100
 
 
 async def over_nodes(
-    state: State, domain: str, find: Callable[[Scan, list[str]], Iterable[T]]
+    state: FederationState, domain: str, find: Callable[[StateScan, list[str]], Iterable[T]]
 ) -> list[T]:
     """Returns what `find` makes of all nodes that were ever in a domain. It gets their subjects in slices."""
     subjects, found = list(state.subjects_of(domain, "nodes")), list[T]()
     for start in range(0, len(subjects), NODES_PER_SLICE):
         some = subjects[start : start + NODES_PER_SLICE]
-        found += find(Scan(state, some), some)
+        found += find(StateScan(state, some), some)
         await asyncio.sleep(0)
     return found

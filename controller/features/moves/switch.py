@@ -23,8 +23,8 @@ from controller.pki.key_store import AUTHORITY, KeyStore, authority_pem
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
-from federation.events.identifiers import controller_id_of
-from federation.state.moves import COPIED_PHASES, known_moves, leaving
+from federation.events.identifiers import controller_id_for_domain
+from federation.state.moves import COPIED_PHASES, find_outgoing_move, known_moves
 from federation.state.state import Applied
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -84,7 +84,7 @@ class Switch:
 
     async def _follow(self) -> None:
         state = self._replica.state
-        own = leaving(state, self._replica.config.controller.domain)
+        own = find_outgoing_move(state, self._replica.config.controller.domain)
         for move in known_moves(state):
             is_known = state.authority.path_of(move.source) is not None
             if move.phase in COPIED_PHASES and is_known and move.successor not in self._shared:
@@ -100,7 +100,7 @@ class Switch:
 
     def _prepare(self, move: DomainMove, trust: CertificateAuthority) -> None:
         """Writes the successor's files. The list of moves comes last: with it, they are complete."""
-        replica, controller = self._replica, controller_id_of(move.successor)
+        replica, controller = self._replica, controller_id_for_domain(move.successor)
         data_dir = replica.config.controller.data_dir
         shutil.rmtree(data_dir / PREPARED, ignore_errors=True)
         make_private_directory(data_dir / PREPARED)

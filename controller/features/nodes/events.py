@@ -38,7 +38,7 @@ from federation.errors import InvalidField, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.data_policy import OBSERVATIONS
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import history_pb2, node_pb2
 from souverix.v1.history_pb2 import EVENT_KIND_DRIFT, EVENT_KIND_LOCAL, TimelineEvent
 
@@ -289,7 +289,7 @@ class _Timeline:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         subject: str,
         domains: Collection[str],
         kinds: list[history_pb2.EventKind],

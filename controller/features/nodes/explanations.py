@@ -60,7 +60,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.events.merge import WIN_EXPLANATIONS, Precedence, why_wins
+from federation.events.merge import WIN_EXPLANATIONS, Precedence, find_win_reason
 from souverix.v1 import history_pb2, node_pb2
 
 #: Aspects that state who decides in a domain.
@@ -271,7 +271,7 @@ class _Explainer:
 
 def _why_lost(winner: Precedence, loser: Precedence) -> str:
     """Returns why a concurrent value lost."""
-    return f"a concurrent value wins: {WIN_EXPLANATIONS[why_wins(winner, loser)]}"
+    return f"a concurrent value wins: {WIN_EXPLANATIONS[find_win_reason(winner, loser)]}"
 
 
 def _reason_of(write: Write) -> str:

@@ -24,7 +24,7 @@ from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.codec import UNKNOWN_ASPECTS, Write
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.invalid_values import remove_invalid
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import history_pb2, node_pb2, observation_pb2
 
@@ -126,7 +126,7 @@ def _is_minor(event: event_pb2.Event, min_severity: observation_pb2.EventSeverit
     return event.HasField("local_event") and event.local_event.severity < min_severity
 
 
-def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStatus:
+def _standing(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
     home = home_of(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = home is not None and home.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
@@ -137,7 +137,7 @@ def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStatus:
     return history_pb2.EVENT_STATUS_CONFLICTING
 
 
-def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[EventRef]:
+def _newest(state: FederationState, subject: str, aspects: frozenset[str]) -> list[EventRef]:
     """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
     return [
         ref

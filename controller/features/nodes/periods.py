@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from controller.readmodel.lineage import EventRef
 from controller.rpc.past import KEYS_PER_SLICE, PastReader, siblings_at
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
 from federation.events.merge import Siblings
@@ -81,4 +81,4 @@ class Period:
 
     def _moment(self, key: Key, write: Write) -> Moment:
         reader, ref = self.reader, EventRef(key, write.dot)
-        return Moment(reader.time_ms(ref) or 0, reader.offset(ref) or 0, wall_ms_of(write.stamp))
+        return Moment(reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp))

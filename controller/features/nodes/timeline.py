@@ -20,7 +20,7 @@ from federation.events.aspects import (
     LINK_STATE,
     LOCAL_EVENT,
 )
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from souverix.formatting import enum_field_name, enum_name
@@ -125,7 +125,7 @@ def _recorded(node: PastNode, write: Write[Any], field: str) -> TimelineEvent:
         state=enum_field_name(body, field),
         text=body.reason,
         principal=write.principal,
-        event_time=timestamp(min(wall_ms_of(write.stamp), node.since_ms)),
+        event_time=timestamp(min(hlc_to_ms(write.stamp), node.since_ms)),
     )
 
 

@@ -14,7 +14,7 @@ from controller.fleet.commands.messages import delivery_key, state_at
 from controller.rpc.paging import PageBudget
 from federation.events.aspects import COMMAND, CONFLICT
 from federation.events.identifiers import Key, Origin, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import outage_pb2
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ _UNDELIVERED = {"pending", "dispatched", "expired", "indeterminate"}
 
 async def add_consequences(
     reply: outage_pb2.ExplainOutageResponse,
-    state: State,
+    state: FederationState,
     events: Mapping[StreamId, range],
     budget: PageBudget,
 ) -> None:
@@ -60,7 +60,7 @@ async def add_consequences(
             reply.gaps.append(f"only {listed} of {total} {noun} are shown")
 
 
-async def _conflicts(state: State, events: Mapping[StreamId, range]) -> list[str]:
+async def _conflicts(state: FederationState, events: Mapping[StreamId, range]) -> list[str]:
     """Returns the ids of the conflicts that have one of the events as a value, the open ones first."""
     found = [
         (state.conflicts.open_keys.get(key) != conflict_id, conflict_id)
@@ -74,7 +74,7 @@ async def _conflicts(state: State, events: Mapping[StreamId, range]) -> list[str
 
 
 async def _undelivered(
-    state: State, events: Mapping[StreamId, range]
+    state: FederationState, events: Mapping[StreamId, range]
 ) -> AsyncIterator[outage_pb2.UndeliveredCommand]:
     for domain in sorted({stream.domain for stream in events}):
         async for subject in _sliced(state.subjects_of(domain, "commands")):

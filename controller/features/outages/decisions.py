@@ -19,9 +19,9 @@ from controller.readmodel.lineage import joined, seen_by
 from controller.replica.replica import Replica
 from controller.rpc.past import PastEvent, PastReader
 from federation.events.aspects import AUDIT, COMMAND_CANCEL, EXISTENCE, REVOCATION
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, StreamId
-from federation.events.merge import winner_of
+from federation.events.merge import pick_winner
 from souverix.trust.principals import is_member
 from souverix.v1 import audit_pb2, outage_pb2
 
@@ -125,14 +125,16 @@ class Decisions:
         writes = [each.write for each in earlier if each is not None]
         is_known = len(writes) == len(earlier)
         old = (
-            winner_of(key, joined(writes), self._state.rank).body() if writes and is_known else None
+            pick_winner(key, joined(writes), self._state.rank).body()
+            if writes and is_known
+            else None
         )
         changes = changes_between(aspect, old, body)
         add_changes(record, changes if is_known else ((f, "(unknown)", v) for f, _, v in changes))
         return audit_pb2.AuditEntry(
             domain=key.domain,
             controller=past.write.origin.controller,
-            time=timestamp(wall_ms_of(past.event.stamp)),
+            time=timestamp(hlc_to_ms(past.event.stamp)),
             record=record,
         )
 

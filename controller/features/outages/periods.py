@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.identifiers import StreamId
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import facts_pb2
@@ -120,7 +120,7 @@ def has_delayed(period: Period, held: StreamState, listed: range) -> bool:
 
 
 def _made_ms(held: StreamState, number: int) -> int:
-    return wall_ms_of(held.index.made_by(held.index.run_of(number)))
+    return hlc_to_ms(held.index.made_by(held.index.run_of(number)))
 
 
 def events_in(

@@ -23,7 +23,7 @@ from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
 from controller.sync.strategy import strategy_of
 from federation.errors import InvalidField, WrongState
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
 from federation.sync.lag import SyncDebt, debt_of
 from federation.sync.phases import Phase
@@ -94,7 +94,7 @@ class ControllerService(Part):
             next_offset=replica.state.next_offset,
             applied_offset=replica.state.next_offset,
             log_kind=config.log.kind,
-            clock=timestamp(max(wall_clock_ms(), wall_ms_of(replica.state.clock))),
+            clock=timestamp(max(wall_clock_ms(), hlc_to_ms(replica.state.clock))),
             version=VERSION,
             connected_nodes=self._connected_nodes(),
             missing_payloads=self._payloads.missing if sees(self._own_domain) else (),

@@ -34,7 +34,7 @@ from controller.sync.bundle.sboms import SbomChoice, choose_sboms
 from controller.sync.content.payload_rights import PayloadRights
 from controller.sync.links import Links
 from controller.sync.pending_grants import admit_command
-from federation.errors import InvalidWrite, KeyNotInForce
+from federation.errors import InvalidWrite, SigningKeyNotActive
 from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
 from federation.sync.grants import GrantRejected
@@ -381,9 +381,9 @@ class BundleMethods(Part):
                 f"{len(result.payloads)} payloads",
                 reason=outcome if interrupted else "",
             )
-        except (JournalError, LogError, KeyNotInForce) as error:
+        except (JournalError, LogError, SigningKeyNotActive) as error:
             # A rebuilt controller cannot sign until the volume that grants its key.
-            if not (interrupted or isinstance(error, KeyNotInForce)):
+            if not (interrupted or isinstance(error, SigningKeyNotActive)):
                 raise
             # The client is told why the import was interrupted. Most likely the log accepts no writes now.
             _log.error(

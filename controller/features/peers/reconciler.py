@@ -18,7 +18,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
-from federation.state.conflicts import conflict_record, win_reason_of
+from federation.state.conflicts import build_conflict_record, recorded_win_reason
 from federation.state.state import Applied
 from federation.writes.due_records import (
     confirm,
@@ -178,7 +178,7 @@ class FederationReconciler(Reconciler[str]):
     def _write_conflicts(self, proposal: Proposal) -> None:
         for due in conflicts_due(self.state, self.me)[:CONFLICTS_AT_ONCE]:
             is_open = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
-            record = conflict_record(due, self.state.rank, resolved=not is_open)
+            record = build_conflict_record(due, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
             entry = _conflict_audit(record)
@@ -253,7 +253,7 @@ def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     winners = sorted({each.controller for each in record.siblings if each.winner})
     losers = sorted({each.controller for each in record.siblings if not each.winner})
     message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
-    if reason := win_reason_of(record.siblings):
+    if reason := recorded_win_reason(record.siblings):
         details["why"] = WIN_EXPLANATIONS[reason]
         is_later = reason == conflict_pb2.WIN_REASON_LATER_WRITE
         message += " by last-write-wins" if is_later else f" because {details['why']}"

@@ -27,7 +27,7 @@ from controller.sync.pending_grants import lost_children
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import CATCH_UP_TARGET, LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.sync.grants import Grant, admit
 from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import seal_of
@@ -325,7 +325,7 @@ def _find(members: Sequence[Member], names: Iterable[str], field: str) -> list[M
     return list(found.values())
 
 
-def _count_events_since(state: State, since_ms: int) -> Counter[str]:
+def _count_events_since(state: FederationState, since_ms: int) -> Counter[str]:
     """Returns the number of events that have arrived since a time, by writer."""
     counts: Counter[str] = Counter()
     for stream, held in state.streams.items():

@@ -23,10 +23,10 @@ from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.rules.root_succession import Difference, RootChainRefused, check_chain
+from federation.rules.root_succession import InvalidRootChain, RootChainMismatch, check_chain
 from federation.writes.stream_revocation import (
     Position,
     domain_below,
@@ -129,7 +129,7 @@ class SigningKeyService(Part):
             _write_grant(context, grant)
 
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
-            reply.key_id = key_id_of(request.public_key)
+            reply.key_id = compute_key_id(request.public_key)
 
         parent, resource = parent_of(self._state, domain), f"domains/{domain}/{subject}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
@@ -177,13 +177,13 @@ class SigningKeyService(Part):
         roots = self._state.keys.roots
         try:
             check_chain(roots.verifier, successions)
-        except RootChainRefused as error:
+        except InvalidRootChain as error:
             raise InvalidWrite(str(error), field="chain", why=error.rejection.value) from error
         difference = roots.difference(successions)
-        if difference is Difference.FORKED:
+        if difference is RootChainMismatch.FORKED:
             raise WrongState(
                 "the chain names another root after one that is known here than the chain in force, which ends with "
-                f"root {key_id_of(roots.current)}; what was published is not taken back",
+                f"root {compute_key_id(roots.current)}; what was published is not taken back",
                 field="chain",
             )
         if difference is not None:

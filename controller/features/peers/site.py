@@ -8,7 +8,7 @@ from controller.fleet.twin.domain import is_known
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.sync.autonomy import is_bound
-from federation.rules.authority import Permission
+from federation.rules.authority import AutonomyPermission
 from souverix.v1 import controller_pb2
 
 
@@ -37,6 +37,6 @@ def site_of(replica: Replica, sees: DomainVisibility) -> controller_pb2.GetSiteR
         site.between_syncs = freshness.is_between_syncs(record.parent)
         site.autonomy.CopyFrom(record.autonomy)
         if not is_bound(replica):
-            for permission in Permission:
+            for permission in AutonomyPermission:
                 setattr(site.autonomy, permission.value, True)
     return site

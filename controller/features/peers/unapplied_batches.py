@@ -20,7 +20,7 @@ from federation.events.identifiers import StreamId
 from federation.rules.bounds import CHAIN_CONTRADICTED, STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.streams import StreamState
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2
 
@@ -84,7 +84,7 @@ class UnappliedBatchMethods(Part):
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)
 
 
-def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
+def unapplied_batches(state: FederationState) -> Iterator[controller_pb2.UnappliedBatch]:
     """Yields all unapplied batches. What waits in one stream is one batch: a decision applies to all of it."""
     for stream, stream_state in state.streams.items():
         if stream_state.applied < stream_state.received:
@@ -163,7 +163,7 @@ def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None
         )
 
 
-def _batch_named(state: State, name: str) -> controller_pb2.UnappliedBatch:
+def _batch_named(state: FederationState, name: str) -> controller_pb2.UnappliedBatch:
     for batch in unapplied_batches(state):
         if batch.name == name:
             return batch

@@ -38,7 +38,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.v1 import policy_pb2
 
@@ -87,7 +87,7 @@ class Effects:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         name: str,
         written: PolicyAtRevision | None,
         *,

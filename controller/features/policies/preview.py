@@ -17,7 +17,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import labels_of
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 
 
@@ -31,7 +31,7 @@ class _Unwritten(NamedTuple):
 class _AssumedFacts:
     """The committed facts, with other values for some keys (`Facts`)."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self.state = state
         self.values: dict[Key, Any] = {}
 
@@ -43,7 +43,7 @@ class _AssumedFacts:
 
 
 def with_policy(
-    state: State, policies: Sequence[PolicyAtRevision], written: PolicyAtRevision
+    state: FederationState, policies: Sequence[PolicyAtRevision], written: PolicyAtRevision
 ) -> list[PolicyAtRevision]:
     """Adds a policy to those of one path, or replaces its namesake. Keeps the order of `policies_on_path`."""
     others = (each for each in policies if each.name != written.name)
@@ -53,7 +53,7 @@ def with_policy(
 
 
 def preview(
-    state: State,
+    state: FederationState,
     domain: str,
     request: policy_pb2.PreviewNodeRequest,
     policies: Sequence[PolicyAtRevision],

@@ -13,7 +13,7 @@ from controller.fleet.revisions.edits import domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_changed, why_unapproved
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
 
 
@@ -52,7 +52,7 @@ def revision_message(
 
 
 def revision_blockers(
-    state: State, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
+    state: FederationState, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
 ) -> Iterator[str]:
     """Yields what a user would still have to do after an edit, or after a deletion if `spec` is None."""
     last, latest = history.last_spec, history.latest

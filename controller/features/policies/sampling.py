@@ -23,7 +23,7 @@ from controller.readmodel.drift_cache import UNSHARED
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 
 #: An odd multiplier with well-mixed bits, for hashing columns.
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
@@ -34,7 +34,7 @@ class Candidates:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         nodes: LiveColumns,
         history: PolicyHistory,
         written: PolicyAtRevision | None,

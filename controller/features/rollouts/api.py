@@ -27,7 +27,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
 from federation.events.identifiers import Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.v1 import rollout_pb2
 
 #: The order of `active_first`. Running and new rollouts have rank 0.
@@ -115,7 +115,7 @@ def _recount(replica: Replica, run: Run, status: rollout_pb2.Rollout) -> None:
             recorded.CopyFrom(counts)
 
 
-def _status(state: State, run: Run, freshness: Freshness) -> rollout_pb2.Rollout | None:
+def _status(state: FederationState, run: Run, freshness: Freshness) -> rollout_pb2.Rollout | None:
     if run.domain not in state.authority.records:
         return None
     status = status_of(state, run, is_unreachable=bool(freshness.lost([run.domain])))
@@ -124,7 +124,7 @@ def _status(state: State, run: Run, freshness: Freshness) -> rollout_pb2.Rollout
     return status
 
 
-def _owned_runs(state: State, scope: Scope) -> list[Run]:
+def _owned_runs(state: FederationState, scope: Scope) -> list[Run]:
     return [
         Run(domain, domain, subject)
         for domain in scope.domains()
@@ -142,7 +142,7 @@ def _urgency(status: rollout_pb2.Rollout) -> str:
 class _View:
     """The rollouts of a watch, by name. See `controller.rpc.watching.View`."""
 
-    def __init__(self, state: State, scope: Scope) -> None:
+    def __init__(self, state: FederationState, scope: Scope) -> None:
         self._state, self._scope = state, scope
 
     def items(self) -> list[str]:

@@ -33,7 +33,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.transfers import MAX_READERS, Payloads
@@ -109,7 +109,7 @@ class ContentAhead:
                     if self._due_s and (fetching is None or fetching.done()):
                         fetching = tasks.create_task(self.fetch_due())
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Invalidates what a commit has changed."""
         if applied.authority_changed:
             self._has_scanned = False

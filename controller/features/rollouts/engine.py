@@ -45,8 +45,8 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.events import aspects
 from federation.events.identifiers import Key, Origin
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import Standings
 from souverix.internal.v1.facts_pb2 import RolloutRun
@@ -97,7 +97,7 @@ class _Active(NamedTuple):
 class Engine:
     """Drives the rollouts of `controller` for one leadership term. The caller keeps `roles` up to date."""
 
-    def __init__(self, state: State, controller: str, live: LiveColumns) -> None:
+    def __init__(self, state: FederationState, controller: str, live: LiveColumns) -> None:
         self._state, self._controller, self._live = state, controller, live
         self.roles = Roles(state, controller)
         self._active: dict[str, dict[Run, _Active]] = {}
@@ -114,7 +114,7 @@ class Engine:
         """Returns a domain's unfinished runs. Decide them again when a child connects or disconnects."""
         return list(self._active.get(domain, ()))
 
-    def note(self, applied: Applied) -> list[Run]:
+    def note(self, applied: AppliedCommit) -> list[Run]:
         """Returns the runs that a commit affects."""
         if applied.authority_changed or applied.of(*_DOMAIN_ASPECTS):
             return self.runs()
@@ -361,7 +361,7 @@ def _is_about_releases(key: Key) -> bool:
     )
 
 
-def _describe_failure(state: State, run: Run, node: str) -> str:
+def _describe_failure(state: FederationState, run: Run, node: str) -> str:
     step = step_of(assignment_of(state, run.domain, f"nodes/{node}"), run.name) or Step()
     return ": ".join(filter(None, (f"{node} failed", step.reason)))
 

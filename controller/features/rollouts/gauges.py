@@ -10,7 +10,7 @@ from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import runs_in
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import rollout_pb2
 
 _OPEN = (
@@ -21,7 +21,7 @@ _OPEN = (
 )
 
 
-def rollout_gauges(state: State) -> Iterator[GaugeValue]:
+def rollout_gauges(state: FederationState) -> Iterator[GaugeValue]:
     """Yields the nodes by state of each unfinished rollout that a domain of this controller owns."""
     tree = state.authority
     for domain in tree.records:

@@ -15,7 +15,7 @@ from controller.fleet.rollouts.runs import Run
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import drift_pb2, rollout_pb2
 
 _ENDED = (
@@ -25,7 +25,9 @@ _ENDED = (
 )
 
 
-def pending_rollouts(state: State, columns: NodeColumns, rows: Rows, now_ms: int) -> Column:
+def pending_rollouts(
+    state: FederationState, columns: NodeColumns, rows: Rows, now_ms: int
+) -> Column:
     """Returns for each row the number of targets that the node does not hold, plus the jobs that it has not started."""
     codes, indexes = np.unique(columns.column("standings", rows), return_inverse=True)
     standings = columns.values["standings"].values
@@ -55,7 +57,7 @@ def pending_rollouts(state: State, columns: NodeColumns, rows: Rows, now_ms: int
 
 
 def explain_wait(
-    state: State, columns: NodeColumns, row: int, now_ms: int, delay: drift_pb2.DriftDelay
+    state: FederationState, columns: NodeColumns, row: int, now_ms: int, delay: drift_pb2.DriftDelay
 ) -> None:
     """Adds what a node is waiting for to a delay with the general reason ROLLOUT, if that is known."""
     snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])

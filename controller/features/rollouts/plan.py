@@ -16,7 +16,7 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1.plan_pb2 import RolloutPlan
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
 
@@ -25,7 +25,7 @@ MAX_LISTED: Final = 8
 
 
 def plan_rollout(
-    state: State,
+    state: FederationState,
     snapshot: Snapshot,
     name: str,
     strategy: RolloutStrategy,
@@ -88,7 +88,7 @@ def plan_rollout(
 
 
 def filter_warnings(
-    state: State, owner: str, strategy: RolloutStrategy, node_filter: str = ""
+    state: FederationState, owner: str, strategy: RolloutStrategy, node_filter: str = ""
 ) -> Iterator[str]:
     """Yields a warning if a rollout's filters read values that a subdomain does not share with `owner`."""
     filters = (node_filter, strategy.condition, *(wave.node_filter for wave in strategy.waves))

@@ -35,7 +35,7 @@ from controller.readmodel.column_types import NEVER
 from controller.replica.node_rules import freshness_of
 from controller.rpc.paging import page_of
 from controller.rpc.services import Part
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formatting import counted
 from souverix.internal.v1.assignment_pb2 import Standing
 from souverix.v1 import rollout_pb2
@@ -117,7 +117,7 @@ def _missing_components(domains: Sequence[_Domain]) -> Iterator[str]:
 class _Domain(NamedTuple):
     """Explains one domain's part in a rollout."""
 
-    state: State
+    state: FederationState
     rollout: Rollout
     selection: Selection
     is_unreachable: bool

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from controller.fleet.twin.hops import hops_between, is_kept_open
-from federation.state.state import State
+from federation.state.state import FederationState
 
 
 class Roles:
     """The roles of `controller` in all domains."""
 
-    def __init__(self, state: State, controller: str) -> None:
+    def __init__(self, state: FederationState, controller: str) -> None:
         self._state, self._controller = state, controller
         #: The domains whose master-of-record and whose nodes' controller are disconnected from each other.
         self._split: set[str] = set()

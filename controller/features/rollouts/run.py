@@ -34,8 +34,8 @@ from controller.fleet.rollouts.gates import why_changed, why_missing
 from controller.fleet.rollouts.runs import Run
 from controller.fleet.rollouts.strategy import aborts_on_failure, budget_of
 from federation.events.identifiers import Origin
-from federation.state.names import lost_in
-from federation.state.state import State
+from federation.state.names import domains_with_collision
+from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
 #: How many nodes or domains a reason names.
@@ -90,7 +90,7 @@ class NextRun(NamedTuple):
     is_finished: bool = False
 
 
-def holder_of(before: RolloutRun, state: State, domain: str, origin: Origin) -> str:
+def holder_of(before: RolloutRun, state: FederationState, domain: str, origin: Origin) -> str:
     """Returns who holds a domain's slots: its master-of-record, with the log's incarnation and its first term.
 
     A controller that regains authority is a new holder, because it may have returned slots that its parent has not
@@ -102,7 +102,9 @@ def holder_of(before: RolloutRun, state: State, domain: str, origin: Origin) -> 
     return f"{controller}{state.authority.records[domain].term}"
 
 
-def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]) -> Surroundings:
+def surroundings_of(
+    state: FederationState, rollout: Rollout, unreachable: Collection[str]
+) -> Surroundings:
     """Reads the records of a run's neighbors. `unreachable` lists the child domains that are disconnected."""
     run, tree = rollout.run, state.authority
     children = {child: record_of(state, run, child) for child in tree.children_of(run.domain)}
@@ -294,13 +296,13 @@ def _lead(
     return promotes
 
 
-def _is_unseen(state: State, run: Run) -> bool:
+def _is_unseen(state: FederationState, run: Run) -> bool:
     """Returns whether a domain's slots come from a controller that cannot see it, because a domain ID clashes."""
     tree = state.authority
     return any(
         tree.is_decided_by(controller, parent)
         for parent, domain in pairwise(tree.path_of(run.domain) or ())
-        for link in lost_in(state, f"domains/{domain}")
+        for link in domains_with_collision(state, f"domains/{domain}")
         if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
         # Upstream of the link, the ID refers to the domain that won it.
         if state.controller not in tree.controllers_above(link)[1:]
@@ -308,7 +310,7 @@ def _is_unseen(state: State, run: Run) -> bool:
     )
 
 
-def _blocker(state: State, rollout: Rollout) -> str:
+def _blocker(state: FederationState, rollout: Rollout) -> str:
     """Returns why nodes are waiting for an approval or for a missing release, or an empty string."""
     run = rollout.run
 

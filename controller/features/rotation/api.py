@@ -32,8 +32,8 @@ from controller.rpc.request_fields import check_enums
 from controller.rpc.services import Part
 from controller.rpc.writes import generated_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
-from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
-from federation.state.retirement import retirement_of
+from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
+from federation.state.retirement import find_retirement
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.authority import requested_key
 from souverix.trust.certificates import (
@@ -164,10 +164,10 @@ class RotationService(Part):
     async def get_rotation(
         self, request: rotation_pb2.GetRotationRequest, caller: Caller
     ) -> rotation_pb2.GetRotationResponse:
-        """Returns the status. Raises `OutOfReach` for a domain above, of whose other children nothing is known here."""
+        """Returns the status. Raises `DomainOutOfScope` for a domain above, of whose other children nothing is known here."""
         domain = self._known(request.domain or self._own_domain)
         if not self._state.authority.is_within(domain, self._own_domain):
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"domain {domain} is neither {self._own_domain} nor below it: ask its controller, or one above that",
                 domain=domain,
             )
@@ -230,7 +230,7 @@ class RotationService(Part):
         )
 
     def _known(self, domain: str) -> str:
-        retirement = retirement_of(self._state, check_id(domain, "domain"))
+        retirement = find_retirement(self._state, check_id(domain, "domain"))
         if retirement is not None and retirement.successor:
             raise NotFound(
                 f"domain {domain} has moved, and {retirement.successor} has kept the key of its authority",

@@ -9,7 +9,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import DomainTrust, audit_record, trust_key, trust_of
 from controller.replica.reconciler import Outcome, Reconciler
 from federation.events.aspects import CERTIFICATE_AUTHORITY
-from federation.state.moves import is_in_time
+from federation.state.moves import is_before_cutoff
 from federation.state.state import Applied
 from federation.writes.moves import COPYING_PHASES, Phase, led_moves
 from federation.writes.proposal import Proposal
@@ -41,7 +41,7 @@ class TheftsAfterMoves(Reconciler[str]):
         """Returns the id of the rotation and the time of a theft that the successor's fact lacks, or None."""
         for write in self.state.siblings(trust_key(move.source)):
             source = DomainTrust.of(write.body())
-            for key, withdrawn in source.withdrawn.items() if is_in_time(move, write) else ():
+            for key, withdrawn in source.withdrawn.items() if is_before_cutoff(move, write) else ():
                 if withdrawn.stolen_ms is not None and successor.misses_theft(key):
                     return source.rotation.id, withdrawn.stolen_ms
         return None

@@ -18,7 +18,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import listed
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
-from federation.errors import OutOfReach
+from federation.errors import DomainOutOfScope
 from souverix.trust.secret_values import domain_of
 from souverix.v1 import secret_pb2
 
@@ -36,7 +36,7 @@ class SecretService(Part):
     ) -> secret_pb2.RequestSecretKeyResponse:
         """Returns a domain's key, if it is here.
 
-        Raises `NotFound`, `OutOfReach` for a domain above, and `InRecoveryMode` if this controller or the key's holder
+        Raises `NotFound`, `DomainOutOfScope` for a domain above, and `InRecoveryMode` if this controller or the key's holder
         is in recovery mode.
         """
         state, domain = self._state, check_id(request.domain, "domain")
@@ -44,7 +44,7 @@ class SecretService(Part):
         controller = delivering_controller(state.authority, domain)
         # From below, it cannot be seen whether a controller in another branch was excluded since.
         if not state.authority.is_within(domain, self._replica.config.controller.domain):
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"domain {domain} is above this controller; ask {controller} for its key",
                 domain=domain,
             )

@@ -15,7 +15,7 @@ from controller.sync.content.kept_payloads import KeptPayloads
 from controller.sync.content.payload_rights import PayloadRights
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
-from federation.events.merge import Siblings, context_of
+from federation.events.merge import Siblings, context_after
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import ArtifactContent
@@ -107,4 +107,4 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         proposal: Proposal,
     ) -> None:
         if self._is_writable(fact.domain):
-            proposal.write(*fact, record, principal=self.principal, context=context_of(replaced))
+            proposal.write(*fact, record, principal=self.principal, context=context_after(replaced))

@@ -14,7 +14,7 @@ from federation.events import aspects
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane
-from federation.events.merge import Siblings, winner_of
+from federation.events.merge import Siblings, pick_winner
 from federation.writes.proposal import Mark, Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import audit_pb2
@@ -230,7 +230,7 @@ def _diff_subject(
     existed = exists = True
     if EXISTENCE in before:
         key, siblings = Key(domain, subject, EXISTENCE), before[EXISTENCE]
-        existed = bool(siblings) and winner_of(key, siblings, proposal.state.rank).body().exists
+        existed = bool(siblings) and pick_winner(key, siblings, proposal.state.rank).body().exists
         exists = key.require(proposal).exists
         before = before | {
             value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
@@ -246,7 +246,9 @@ def _diff_subject(
         old = None
         if values and existed:
             rank = proposal.state.rank
-            old = winner_of(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
+            old = (
+                pick_winner(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
+            )
         new = aspect.read(proposal, domain, subject) if exists else None
         yield from changes_between(aspect, old and old.body(), new)
 

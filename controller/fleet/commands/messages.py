@@ -26,11 +26,11 @@ from controller.fleet.facts import (
     timestamp,
 )
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
-from federation.events.merge import etag_of
+from federation.events.merge import compute_etag
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -303,7 +303,7 @@ def view_of(
         view.cancel_requested = True
         view.cancel_reason = first.body().reason
         view.cancel_principal = first.principal
-        view.cancel_time.CopyFrom(timestamp(wall_ms_of(first.stamp)))
+        view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first.stamp)))
     return view
 
 
@@ -328,5 +328,5 @@ def _etag(facts: Facts, keys: Iterable[Key]) -> str:
     digest = hashlib.sha256()
     for key in keys:
         winner = facts.winner(key)
-        digest.update(etag_of(facts.siblings(key), winner).encode() if winner else b"-")
+        digest.update(compute_etag(facts.siblings(key), winner).encode() if winner else b"-")
     return digest.hexdigest()[:20]

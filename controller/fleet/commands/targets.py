@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 from controller.fleet.facts import exists, home_of, some_of
 from controller.fleet.node_flags import LIVES_HERE
-from federation.errors import InvalidWrite, NotFound, OutOfReach
+from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.rules.authority import AuthorityTable
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.v1 import command_pb2
 
 #: Most target nodes of one command. The largest zone has this many; larger commands are issued for one domain at a
@@ -35,12 +35,12 @@ def delivered_domains(table: AuthorityTable, controller: str) -> frozenset[str]:
 
 
 def resolve(
-    state: State, own_domain: str, targets: command_pb2.Targets
+    state: FederationState, own_domain: str, targets: command_pb2.Targets
 ) -> dict[str, tuple[str, ...]]:
     """Returns the ids of the target nodes by domain, both sorted.
 
     The filter of `targets` must be applied already. Raises `InvalidWrite` if no targets, both kinds of targets, or too
-    many targets are given; `NotFound` if a target is not known here; `OutOfReach` if a target is outside the subtree of
+    many targets are given; `NotFound` if a target is not known here; `DomainOutOfScope` if a target is outside the subtree of
     `own_domain`.
     """
     if bool(targets.nodes) == bool(targets.domain):
@@ -53,7 +53,7 @@ def resolve(
     check_count(sum(map(len, nodes_by_domain.values())))
     for domain in nodes_by_domain:
         if delivering_controller(state.authority, domain) is None:
-            raise OutOfReach(
+            raise DomainOutOfScope(
                 f"domain {domain} has no controller that could deliver to its nodes", domain=domain
             )
     return nodes_by_domain
@@ -67,7 +67,9 @@ def check_count(total: int) -> None:
         )
 
 
-def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[str, tuple[str, ...]]:
+def _nodes_of_list(
+    state: FederationState, own_domain: str, ids: Iterable[str]
+) -> dict[str, tuple[str, ...]]:
     nodes_by_domain: dict[str, list[str]] = {}
     unknown: list[str] = []
     out_of_reach: list[str] = []
@@ -89,7 +91,7 @@ def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[st
             nodes=",".join(unknown[:MAX_IDS_NAMED]),
         )
     if out_of_reach:
-        raise OutOfReach(
+        raise DomainOutOfScope(
             f"not in the subtree of {own_domain}: {some_of(out_of_reach, MAX_IDS_NAMED)}; issue the command there, "
             "or at a controller above both",
             nodes=",".join(out_of_reach[:MAX_IDS_NAMED]),
@@ -98,7 +100,7 @@ def _nodes_of_list(state: State, own_domain: str, ids: Iterable[str]) -> dict[st
 
 
 def _nodes_of_domain(
-    state: State, own_domain: str, domain: str, include_subtree: bool
+    state: FederationState, own_domain: str, domain: str, include_subtree: bool
 ) -> dict[str, tuple[str, ...]]:
     if domain in state.authority.retired:
         raise NotFound(f"domain {domain} is retired", domain=domain)
@@ -109,13 +111,13 @@ def _nodes_of_domain(
         )
     if not state.authority.is_within(domain, own_domain):
         controller = delivering_controller(state.authority, domain)
-        raise OutOfReach(
+        raise DomainOutOfScope(
             f"domain {domain} is not in the subtree of {own_domain}; issue the command at {controller}, or at a "
             "controller above both",
             domain=domain,
         )
     nodes_by_domain = {}
-    scan = Scan(state)
+    scan = StateScan(state)
     for subdomain in state.authority.subtree_of(domain) if include_subtree else [domain]:
         nodes = sorted(
             subject.partition("/")[2]
@@ -135,7 +137,7 @@ def _nodes_of_domain(
     return nodes_by_domain
 
 
-def _lives_in(scan: Scan, domain: str, subject: str) -> bool:
+def _lives_in(scan: StateScan, domain: str, subject: str) -> bool:
     flags = scan.state.table.mark(domain, subject)
     if flags is not None:
         if not flags & LIVES_HERE:

@@ -24,7 +24,7 @@ from controller.fleet.facts import Facts, domains_of, home_of, resource_name, ti
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2, tpm_pb2
@@ -343,7 +343,7 @@ class EnrollmentIndex:
     The index must be updated after every commit.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         #: domain -> subject -> expiry, in milliseconds since the epoch.
         self._tokens: dict[str, dict[str, int]] = {}

@@ -25,7 +25,7 @@ from federation.events.aspects import (
     TPM_MANUFACTURER,
 )
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
 from souverix.tpm.endorsement import ManufacturerAuthorities
 from souverix.v1 import tpm_pb2
@@ -136,14 +136,14 @@ def expects_tpms(facts: Facts, domain: str) -> bool:
     )
 
 
-def domain_keys(state: State, domain: str) -> Iterator[Key]:
+def domain_keys(state: FederationState, domain: str) -> Iterator[Key]:
     """Yields the domain-level state keys that this module reads, so that a point-in-time view can preload them."""
     yield Key(domain, f"domains/{domain}", DOMAIN_SPEC)
     for subject in _tpm_config_subjects(state, domain):
         yield from (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
 
 
-def entry_keys(state: State, node_subject: str) -> Iterator[Key]:
+def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
     """Yields the state keys of the list entries for a node's current and former TPMs."""
     for home in domains_of(state, node_subject):
         if binding := TPM_BINDING.read(state, home, node_subject):
@@ -213,7 +213,7 @@ def _parse_manufacturer_cas(raw: bytes) -> ManufacturerAuthorities | None:
         return None  # Written by a controller with different validation rules.
 
 
-def _tpm_config_subjects(state: State, domain: str) -> list[str]:
+def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
     """Returns the subjects of a domain's manufacturers, plus one list entry to show that the domain has a key list."""
     return [
         *state.subjects_of(domain, MANUFACTURERS),

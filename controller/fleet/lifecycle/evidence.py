@@ -18,7 +18,7 @@ from controller.fleet.facts import Facts, state_of
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from souverix.formatting import enum_field_name
@@ -124,10 +124,10 @@ def facts_of(
     report = recorded(ACTUAL_STATE, node_pb2.ActualState())
     settled_ms = now_ms - REPORTED_WITHIN_MS
     if report[1] and link[0].mode in LINKED and link[0].since.ToMilliseconds() <= settled_ms:
-        report = report[0], max(report[1], stamp_of(settled_ms))
+        report = report[0], max(report[1], ms_to_hlc(settled_ms))
     if report[1] and link[0].reason == VISIT_COMPLETE:
         # At the end of a complete visit, the node had nothing else to report.
-        report = report[0], max(report[1], stamp_of(link[0].last_seen_time.ToMilliseconds()))
+        report = report[0], max(report[1], ms_to_hlc(link[0].last_seen_time.ToMilliseconds()))
     provisioned = [0]
     if stage is Stage.ENROLLED and report[1]:
         key = Key(domain, subject, LIFECYCLE)

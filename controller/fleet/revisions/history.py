@@ -35,9 +35,9 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import Siblings
-from federation.state.scan import Scan
-from federation.state.state import State
-from federation.state.table import Table
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
+from federation.state.table import SubjectTable
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -336,7 +336,7 @@ def policy_of_key(key: Key) -> tuple[str, str] | None:
     return None
 
 
-def keys_of(state: State, domain: str) -> list[Key]:
+def keys_of(state: FederationState, domain: str) -> list[Key]:
     """Returns all keys in a domain from which histories are read."""
     keys: list[Key] = [
         Key(domain, f"domains/{domain}", each)
@@ -442,7 +442,7 @@ class _Inputs:
     def are_same_in(self, facts: Facts) -> bool:
         """Returns whether `facts` would give the same history. The committed state is compared once per commit."""
         state = state_of(facts)
-        if not isinstance(facts, State | Scan):
+        if not isinstance(facts, FederationState | StateScan):
             return self._match(facts)
         if self._verified_offset != state.next_offset and self._match(state):
             self._verified_offset = state.next_offset
@@ -479,5 +479,5 @@ class _Recorder:
 
 #: The histories of each state, by owner, policy and domain. A rebuilt state has a new table, and so an empty cache.
 _CACHES: Final = WeakKeyDictionary[
-    Table, dict[tuple[str, str, str], tuple[PolicyHistory, _Inputs]]
+    SubjectTable, dict[tuple[str, str, str], tuple[PolicyHistory, _Inputs]]
 ]()

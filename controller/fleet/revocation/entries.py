@@ -24,11 +24,11 @@ from controller.fleet.revocation.targets import (
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
 from federation.events.aspects import ADMISSION, REVOCATION
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.v1 import revocation_pb2
 
 #: Maximum number of revocations in force in one domain. If more certificates are compromised, replace the domain's
@@ -90,7 +90,7 @@ def _issued_before_s(facts: Facts, key: Key, write: Write) -> int:
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
     counts_from_ms = effective_ms(facts, key, write)
-    if counts_from_ms == wall_ms_of(write.stamp):
+    if counts_from_ms == hlc_to_ms(write.stamp):
         return before_s
     return min(before_s, (counts_from_ms + MAX_AHEAD_MS) // 1000)
 
@@ -98,7 +98,7 @@ def _issued_before_s(facts: Facts, key: Key, write: Write) -> int:
 class Revocations:
     """The revocations in force at one controller. `now_ms` returns the time since the epoch."""
 
-    def __init__(self, state: State, now_ms: Callable[[], int]) -> None:
+    def __init__(self, state: FederationState, now_ms: Callable[[], int]) -> None:
         self._state = state
         self.now_ms = now_ms
         self._entries: dict[tuple[str, str], Entry] = {}
@@ -116,7 +116,7 @@ class Revocations:
         #: False until the whole state was read. The state can be restored without a commit being applied.
         self._is_loaded = False
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
         if not self._is_loaded:
             return

@@ -18,7 +18,7 @@ from cryptography import x509
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.errors import InvalidWrite, WrongState
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, identity_of, is_pem, parse_der, parse_pem
 from souverix.trust.errors import CertificateRefused, NameInvalid
@@ -280,7 +280,7 @@ RENEWED = frozenset({"certificate.renewed", "certificate.recovered"})
 ENROLLED = "certificate.enrolled"
 
 
-def issued_to(state: State, domain: str, fingerprint: str) -> str:
+def issued_to(state: FederationState, domain: str, fingerprint: str) -> str:
     """Returns the principal named in a certificate of a domain's authority. Empty: unknown."""
     needle = fingerprint.encode()
     for item in reversed(state.audits):

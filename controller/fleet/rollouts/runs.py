@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from federation.events.aspects import ROLLOUT_RUN
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
 #: The collections whose resources have rollouts, each with the collection of its run records.
@@ -59,7 +59,7 @@ def run_of(domain: str, subject: str) -> Run | None:
     return Run(domain, owner, f"{sources}/{source_id}") if sources else None
 
 
-def runs_in(state: State, domain: str) -> Iterator[Run]:
+def runs_in(state: FederationState, domain: str) -> Iterator[Run]:
     """Yields a domain's run for each policy and job on its path, including deleted ones."""
     for owner in state.authority.path_of(domain) or ():
         for collection in RUN_COLLECTIONS:

@@ -18,7 +18,7 @@ from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.aspects import ARTIFACT_VERDICT
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
@@ -90,7 +90,7 @@ def is_same_verdict(one: artifact_pb2.ArtifactVerdict, other: artifact_pb2.Artif
     return first == second
 
 
-def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, str]]:
+def trust_above(state: FederationState, domain: str) -> tuple[list[SummaryKey], dict[str, str]]:
     """Returns the controllers' keys and the policies' trust digests of a domain and of all domains above it.
 
     Replaced keys are included, so that a rotation does not invalidate earlier summaries. Revoked keys are not.

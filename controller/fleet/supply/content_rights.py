@@ -13,7 +13,7 @@ from controller.fleet.facts import exists
 from controller.fleet.supply.platforms import payloads_of
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, observation_pb2
 
 
@@ -34,7 +34,11 @@ def digests_in(spec: artifact_pb2.ArtifactSpec) -> set[str]:
 
 
 def may_have(
-    state: State, own_domain: str, readers: Collection[str], digest: str, owners: Collection[str]
+    state: FederationState,
+    own_domain: str,
+    readers: Collection[str],
+    digest: str,
+    owners: Collection[str],
 ) -> bool:
     """Tells whether one of the domains `readers` may have content from the controller of `own_domain`."""
     if any(owner in readers for owner in owners):
@@ -48,7 +52,7 @@ def may_have(
     )
 
 
-def _declares(state: State, domain: str, digest: str) -> bool:
+def _declares(state: FederationState, domain: str, digest: str) -> bool:
     needle = digest.encode()
     for subject in state.subjects_of(domain, "artifacts"):
         winner = state.winner(Key(domain, subject, ARTIFACT))

@@ -8,10 +8,10 @@ from controller.fleet.facts import exists
 from controller.fleet.supply.platforms import contents_of, name_of
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 
 
-def other_releases(state: State, readers: Collection[str], digest: str) -> set[str]:
+def other_releases(state: FederationState, readers: Collection[str], digest: str) -> set[str]:
     """Returns their digests, by the artifacts of the domains `readers` and of those above them."""
     table = state.authority
     domains = {above for reader in readers for above in table.path_of(reader) or (reader,)}
@@ -28,7 +28,9 @@ def other_releases(state: State, readers: Collection[str], digest: str) -> set[s
     }
 
 
-def _files(state: State, domains: Collection[str], text: str) -> Iterator[tuple[str, str, str]]:
+def _files(
+    state: FederationState, domains: Collection[str], text: str
+) -> Iterator[tuple[str, str, str]]:
     """Yields component, platform and digest of files. Only artifacts whose event contains a text are decoded."""
     needle = text.encode()
     for domain in domains:

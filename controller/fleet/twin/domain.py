@@ -29,10 +29,10 @@ from controller.fleet.twin.node import NodeAt, find_node
 from federation.errors import NotFound
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key
-from federation.events.merge import etag_of
+from federation.events.merge import compute_etag
 from federation.state.retirement import retirement_key
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from federation.writes.domains import strategy_of
 from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
@@ -53,7 +53,7 @@ def authority_etag(facts: Facts, domain: str) -> str:
     for key in keys:
         winner = facts.winner(key)
         if winner is not None:
-            return etag_of(facts.siblings(key), winner)
+            return compute_etag(facts.siblings(key), winner)
     return ""
 
 
@@ -69,7 +69,7 @@ def is_known(facts: Facts, domain: str) -> bool:
     return existence is None or existence.exists
 
 
-def tree_sort_key(state: State, domain: str) -> str:
+def tree_sort_key(state: FederationState, domain: str) -> str:
     """Returns a sort key that puts parents before their children."""
     return "\0".join(state.authority.path_of(domain) or (domain,))
 
@@ -93,7 +93,7 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
     nodes that are not in memory are read but not kept there.
     """
     state = state_of(facts)
-    read: Facts = Scan(state) if facts is state else facts
+    read: Facts = StateScan(state) if facts is state else facts
     for subject in state.subjects_of(domain, "nodes"):
         if not may_be(state, domain, subject, LIVES_HERE):
             continue

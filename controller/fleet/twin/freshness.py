@@ -34,9 +34,9 @@ from controller.fleet.twin.hops import (
     recorded_link,
     schedule_in,
 )
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import data_policy_pb2
 
@@ -84,7 +84,7 @@ class Freshness:
 
     def __init__(
         self,
-        state: State,
+        state: FederationState,
         own_domain: str,
         now_ms: int,
         live_view: LiveView | None = None,
@@ -278,7 +278,7 @@ class Freshness:
         made: dict[str, int] = {}
         for stream, held in self._state.streams.items():
             time_ms, writer = (
-                wall_ms_of(held.index.made_by(len(held.index) - 1)),
+                hlc_to_ms(held.index.made_by(len(held.index) - 1)),
                 stream.origin.controller,
             )
             made[writer] = max(time_ms, made.get(writer, 0))

@@ -15,8 +15,8 @@ from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 
 #: Transitions kept for each node and aspect: a month for a node that connects and disconnects daily, about 20 KiB.
 MAX_TRANSITIONS = 64
@@ -36,7 +36,7 @@ PastTransitions = Callable[[str, str], list[Write]]
 class Histories:
     """The transitions of all nodes, kept separately for each aspect."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._past: PastTransitions | None = None
         self._unsaved: dict[tuple[str, str], list[Write]] = {}
@@ -46,7 +46,7 @@ class Histories:
         """Sets the store of older transitions."""
         self._past = past
 
-    def record_commit(self, applied: Applied) -> None:
+    def record_commit(self, applied: AppliedCommit) -> None:
         """Adds the transitions of one commit. When a node moves to another domain, its transitions are copied there.
         Such copies are skipped if the originals are known.
         """

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from federation.events.invalid_values import remover_of
+from federation.events.invalid_values import build_field_sanitizer
 from souverix.v1 import node_pb2, options_pb2
 
 
@@ -92,4 +92,4 @@ def _within(field: FieldDescriptor, actions: list[_Action]) -> _Action:
 
 _REPORT: Final = node_pb2.ActualState.DESCRIPTOR
 _CLEARERS: Final = _actions(_REPORT, lambda field: methodcaller("ClearField", field.name))
-_REMOVERS: Final = _actions(_REPORT, remover_of)
+_REMOVERS: Final = _actions(_REPORT, build_field_sanitizer)

@@ -59,7 +59,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_DURATION_SECONDS
 from federation.events.merge import Siblings
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2
@@ -347,7 +347,7 @@ class NodeCache:
         self._nodes: OrderedDict[str, _CachedNode] = OrderedDict()
 
     def fill(
-        self, node: node_pb2.Node, state: State, node_at: NodeAt, freshness: Freshness
+        self, node: node_pb2.Node, state: FederationState, node_at: NodeAt, freshness: Freshness
     ) -> None:
         """Does the same as `controller.fleet.twin.node.fill_node`, for committed facts."""
         aspects = state.table.hot(node_at.home.domain, node_at.subject)
@@ -366,7 +366,7 @@ class NodeCache:
         node.MergeFrom(cached.written)
         fill_present(node, state, cached.winners, freshness)
 
-    def _compose(self, state: State, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
+    def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
         winners, written = winners_of(state, values), node_pb2.Node()
         fill_written(written, state, node_at, values, winners)

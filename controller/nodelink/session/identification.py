@@ -33,7 +33,7 @@ from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
 from federation.events.aspects import NODE_SPEC, TRUST_CHAIN
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
 from souverix.trust.agent_proofs import key_binding_message, proof_attachments, proof_message
@@ -121,7 +121,7 @@ class Identification:
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
-        key_id = key_id_of(hello.public_key)
+        key_id = compute_key_id(hello.public_key)
         message = proof_message(*fields, nonce)
         if hello.exchange_key:
             message += proof_attachments(proof)
@@ -141,7 +141,7 @@ class Identification:
         nonce: bytes,
         binding: nodelink_pb2.KeyBinding,
     ) -> None:
-        hello, key_id = self.hello, key_id_of(self.hello.public_key)
+        hello, key_id = self.hello, compute_key_id(self.hello.public_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         self._is_own |= hello.public_key == pinned_key(
             self._link_manager.replica.state, home.domain, hello.node
@@ -178,7 +178,7 @@ class Identification:
                 home,
                 reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
                 "its key for secrets is not the one in its TPM",
-                key_id_of(self.hello.public_key),
+                compute_key_id(self.hello.public_key),
                 reason="KEY_NOT_BOUND",
                 certificate_owner=certificate_owner,
             )
@@ -224,8 +224,8 @@ class Identification:
     ) -> NoReturn:
         """Raises `ConnectionRejected` for a key that is not the pinned one, whatever certificate is bound to it."""
         hello = self.hello
-        offered = key_id_of(hello.public_key)
-        evidence = f"key {offered} was offered, {key_id_of(pinned)} is pinned"
+        offered = compute_key_id(hello.public_key)
+        evidence = f"key {offered} was offered, {compute_key_id(pinned)} is pinned"
         kind, reason, linked = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
         if certificate_owner is not None:
             evidence += (
@@ -291,7 +291,7 @@ class Identification:
             f"while another run of the node's agent is linked at {other_controller}",
             source=self._peer,
             reason="ANOTHER_CONTROLLER",
-            offered_key_id=key_id_of(self.hello.public_key),
+            offered_key_id=compute_key_id(self.hello.public_key),
             certificate=client.fingerprint,
         )
         await link_manager.record_incident(home.domain, node, incident, self.journal)

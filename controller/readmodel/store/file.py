@@ -25,7 +25,7 @@ from controller.readmodel.store.connections import Connections
 from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write
 from federation.state.table import Aspects
-from federation.storage.checkpoint import Parts
+from federation.storage.checkpoint import CheckpointDelta
 from federation.storage.stored_writes import pack_aspects, pack_history, unpack_history
 
 #: A good ratio at about 10 µs for each row. Higher levels cost more than they gain.
@@ -172,7 +172,7 @@ class Batch(NamedTuple):
     position: LogPosition
     rows: Sequence[SubjectRow]
     histories: Transitions
-    parts: Parts
+    parts: CheckpointDelta
     #: Summaries of subjects in the state that they have after `rows` are written.
     summaries: Summaries
 

@@ -13,7 +13,7 @@ from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.file import SCHEMA_VERSION, Compression, Provenance
 from controller.readmodel.store.store import MEANING
 from federation.errors import CorruptStore
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.storage.restoring import restore
 from federation.storage.stored_writes import unpack_aspects
 
@@ -22,7 +22,7 @@ SELECT name, subject, aspects FROM subjects JOIN domains ON domain = domains.id 
 """
 
 
-def read_stored_state(path: Path, state: State) -> None:
+def read_stored_state(path: Path, state: FederationState) -> None:
     """Fills an empty state with all that the file has, except nodes. It lags the log by some seconds at most.
 
     Raises `StoreError` if the file is missing, or a start would not use it either.
@@ -37,7 +37,7 @@ def read_stored_state(path: Path, state: State) -> None:
         raise StoreError(f"{path} cannot be read: {error}") from error
 
 
-def _restored(file: sqlite3.Connection, empty: State) -> State:
+def _restored(file: sqlite3.Connection, empty: FederationState) -> FederationState:
     meta, roots = dict(file.execute("SELECT name, value FROM meta")), empty.keys.roots
     provenance = Provenance(*ast.literal_eval(meta["grounds"].decode()))
     version = file.execute("PRAGMA user_version").fetchone()[0]
@@ -51,7 +51,7 @@ def _restored(file: sqlite3.Connection, empty: State) -> State:
     if "log_hash" not in meta:
         raise StoreError("the store is still empty")
     unpack = Compression(meta.get("dictionary", b"")).unpack
-    state = State(
+    state = FederationState(
         empty.controller, empty.keys.verifier, roots.root_key, root_chain=roots.configured_chain
     )
     restore(

@@ -34,8 +34,8 @@ from controller.readmodel.store.file import (
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
 from federation.storage.restoring import restore
@@ -113,7 +113,7 @@ class Store:
     def __init__(
         self,
         path: Path,
-        state: State,
+        state: FederationState,
         histories: Histories,
         *,
         max_hot_subjects: int = MAX_HOT_SUBJECTS,
@@ -224,7 +224,7 @@ class Store:
             await self._write_finished.wait()
             self._raise_failure()
 
-    def record_commit(self, applied: Applied, log_hash: bytes) -> None:
+    def record_commit(self, applied: AppliedCommit, log_hash: bytes) -> None:
         """Notes a commit after it was applied. `log_hash` is the log's hash after it. Raises `StoreDamaged`."""
         self._raise_failure()
         self._recorder.record_commit(applied)
@@ -388,7 +388,7 @@ class Store:
     async def _restore(self) -> None:
         state = self._state
         roots = state.keys.roots
-        restored = State(
+        restored = FederationState(
             state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
         parts = await self._blocking(self._file.parts)

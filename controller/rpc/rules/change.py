@@ -17,7 +17,7 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
 from federation.events.identifiers import B, Key
-from federation.events.merge import Siblings, winner_of
+from federation.events.merge import Siblings, pick_winner
 from federation.writes.proposal import Mark, Proposal
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class FactsAtMark:
     def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write that a key had, or None."""
         siblings = self.siblings(key)
-        return winner_of(key, siblings, self.state.rank) if siblings else None
+        return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
 class FactChange(NamedTuple, Generic[B]):

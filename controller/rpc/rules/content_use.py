@@ -23,19 +23,19 @@ from federation.events.aspects import (
     POLICY_REVISION,
 )
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.v1 import command_pb2
 
 
-def use_of_release(state: State, release: Claim) -> str:
+def use_of_release(state: FederationState, release: Claim) -> str:
     """Describes a policy revision, job or node in the release's subtree that needs it. Empty if there is none."""
     domains = live_subtree(state, release.domain)
     uses = (find(state, domains, release) for find in (_policies, _jobs, _nodes, _assignments))
     return next(chain.from_iterable(uses), "")
 
 
-def use_of_payload(state: State, own_domain: str, digest: str) -> str:
+def use_of_payload(state: FederationState, own_domain: str, digest: str) -> str:
     """Describes one thing above, in or below a domain that declares or runs a payload; empty if none does."""
     index, needle = ReleaseIndex(state), digest.encode()
     artifacts = [
@@ -55,7 +55,7 @@ def use_of_payload(state: State, own_domain: str, digest: str) -> str:
     return ""
 
 
-def _policies(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+def _policies(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
     for history in chain.from_iterable(histories_in(state, each) for each in domains):
         for revision in history.with_releases:
             if _names(revision.spec, release):
@@ -63,7 +63,7 @@ def _policies(state: State, domains: list[str], release: Claim) -> Iterator[str]
                 yield f"{earlier}{history.name} declares version {release.version}"
 
 
-def _jobs(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+def _jobs(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
     for domain in domains:
         for subject in state.subjects_of(domain, "jobs"):
             job = job_of(state, resource_name(domain, subject))
@@ -71,8 +71,8 @@ def _jobs(state: State, domains: list[str], release: Claim) -> Iterator[str]:
                 yield f"{job.name} declares version {release.version}"
 
 
-def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
-    facts, needle = Scan(state), release.version.encode()
+def _nodes(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
+    facts, needle = StateScan(state), release.version.encode()
     for domain in domains:
         for node in nodes_in(facts, domain):
             desired = facts.winner(Key(domain, node.subject, DESIRED_STATE))
@@ -86,9 +86,9 @@ def _nodes(state: State, domains: list[str], release: Claim) -> Iterator[str]:
                 yield f"{node.subject} is to run version {release.version}"
 
 
-def _assignments(state: State, domains: list[str], release: Claim) -> Iterator[str]:
+def _assignments(state: FederationState, domains: list[str], release: Claim) -> Iterator[str]:
     """Finds nodes that pin a revision which their policy's history no longer retains, or would roll back to one."""
-    facts = Scan(state)
+    facts = StateScan(state)
     # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
     needles = [each.encode() for each in _revisions_naming(facts, release)]
     for domain in domains if needles else ():
@@ -102,7 +102,7 @@ def _assignments(state: State, domains: list[str], release: Claim) -> Iterator[s
                 yield f"{node.subject} has version {release.version} in its present or previous assignment"
 
 
-def _revisions_naming(facts: Scan, release: Claim) -> Iterator[str]:
+def _revisions_naming(facts: StateScan, release: Claim) -> Iterator[str]:
     for owner in related_domains(facts, release.domain):
         for subject in facts.state.subjects_of(owner, "revisions"):
             record = POLICY_REVISION.read(facts, owner, subject)

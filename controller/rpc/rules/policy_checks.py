@@ -42,7 +42,7 @@ from controller.readmodel.node_samples import samples_for
 from controller.rpc.rules.change import FactChange
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from souverix.internal.v1 import facts_pb2
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import (
@@ -249,7 +249,7 @@ def _check_entry(
     """Checks that the caller may read a policy, or can read it already from a node of the domain."""
 
     def applies_already() -> bool:
-        facts = Scan(change.after.state)
+        facts = StateScan(change.after.state)
         return any(
             policy in select_node_policies(facts, *node, along)
             for node in samples_for(policy, {domain}, change.after.state, change.nodes)
@@ -285,7 +285,7 @@ def _governed(
         nodes = (
             node for each in along if each.name in guarded for node in _samples_below(change, each)
         )
-    facts = Scan(change.after.state)
+    facts = StateScan(change.after.state)
     for domain, subject in nodes if guarded else ():
         for policy in select_node_policies(
             facts, domain, subject, _policies_along(change, domain, read)
@@ -325,7 +325,7 @@ def _enforced_on(document: Struct, configuration: Struct, policy: PolicyAtRevisi
 
 def _is_named_below(change: FactChange, policy: PolicyAtRevision) -> bool:
     """Tells whether a node in the domain of the change, or below, names a policy's id."""
-    facts = Scan(change.after.state)
+    facts = StateScan(change.after.state)
     return any(
         referenced_policy_id(facts, *node) == policy.policy
         for node in _samples_below(change, policy)

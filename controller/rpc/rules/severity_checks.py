@@ -20,7 +20,7 @@ from controller.fleet.supply.platforms import contents_of, sbom_for
 from controller.fleet.supply.trust import effective_policy
 from controller.rpc.rules.change import FactChange
 from controller.rpc.rules.revision_checks import history_before
-from federation.errors import AboveSeverityLimit
+from federation.errors import SeverityLimitExceeded
 from federation.events.aspects import POLICY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, job_pb2, rollout_pb2
@@ -78,13 +78,13 @@ def check_command(change: FactChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -
 
 
 def _check(change: FactChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:
-    """Raises `ReviewNeeded`, or `AboveSeverityLimit` with a message that ends in `suffix`."""
+    """Raises `ReviewNeeded`, or `SeverityLimitExceeded` with a message that ends in `suffix`."""
     unreviewed = []
     for release in releases:
         if release not in change.reviews:
             unreviewed.append(release)
         elif reason := change.reviews[release]:
-            raise AboveSeverityLimit(
+            raise SeverityLimitExceeded(
                 reason + suffix, domain=release.domain, artifact=release.artifact
             )
     if unreviewed:

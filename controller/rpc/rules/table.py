@@ -56,7 +56,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Aspect, Key
-from federation.rules.authority import Permission
+from federation.rules.authority import AutonomyPermission
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 
@@ -142,7 +142,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
 def _rule_of(aspect: Aspect) -> FactRule:
     declared = aspect.options.write
     names = (aspect_pb2.Permission.Name(each) for each in declared.autonomy)
-    permissions = tuple(Permission[name.removeprefix("PERMISSION_")] for name in names)
+    permissions = tuple(AutonomyPermission[name.removeprefix("PERMISSION_")] for name in names)
     return FactRule(Role(declared.role), permissions, CHECKS.get(aspect, ()), declared.collection)
 
 

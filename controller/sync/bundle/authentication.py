@@ -7,14 +7,16 @@ from functools import partial
 from typing import BinaryIO
 
 from controller.config.sections import ParentSection
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.rules.key_proofs import KeyName, KeyProof
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
 
 
-async def open_bundle(file: BinaryIO, state: State, parent: ParentSection | None) -> BundleReader:
+async def open_bundle(
+    file: BinaryIO, state: FederationState, parent: ParentSection | None
+) -> BundleReader:
     """Opens a bundle whose key follows from a key in `state`, or from the configured key of the `parent`.
 
     Raises `BundleRefused`, `OSError`.
@@ -26,7 +28,7 @@ async def open_bundle(file: BinaryIO, state: State, parent: ParentSection | None
     return await asyncio.to_thread(bundle.open, proof, known_key(proof.anchor))
 
 
-def _known_key(state: State, parent: ParentSection | None, key: KeyName) -> bytes:
+def _known_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
     """Returns the public key with this name, or b"" if it is unknown."""
     # The domain matters: any controller can grant a key under another controller's id within its own subtree.
     if key.domain in state.keys.domains_of_key(key.controller, key.key_id):
@@ -37,10 +39,10 @@ def _known_key(state: State, parent: ParentSection | None, key: KeyName) -> byte
     if (domains := state.keys.domains_of(key.controller)) and key.domain not in domains:
         return b""
     configured = bytes.fromhex(parent.public_key)
-    return configured if key_id_of(configured) == key.key_id else b""
+    return configured if compute_key_id(configured) == key.key_id else b""
 
 
-def _check_trusted(state: State, proof: KeyProof) -> None:
+def _check_trusted(state: FederationState, proof: KeyProof) -> None:
     """Raises `BundleRefused` unless the proof's anchor is still trusted, and all its endorsers were authorized."""
     controller, domain, key_id = proof.anchor
     if state.keys.is_revoked(controller, domain, key_id, state.authority):

@@ -25,7 +25,7 @@ from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.key_proofs import KeyName, endorsements_of
+from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import Selection, positions
 from federation.sync.grants import read_grant
@@ -213,7 +213,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         counter=state.next_offset,
         incarnation=replica.incarnation,
         held=positions(state, scope.may_bring),
-        key_endorsements=endorsements_of(
+        key_endorsements=collect_endorsements(
             state.keys, KeyName(controller.id, controller.domain, key_id)
         ),
         rejected_versions=options.rejected_versions,

@@ -37,10 +37,10 @@ from controller.sync.bundle.peers import BundlePeer, link_with, peer_of
 from controller.sync.content.stored_sboms import lacking_chunks, store_chunk
 from controller.sync.log_search import search_log
 from federation.errors import InvalidWrite
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.root_succession import Difference
+from federation.rules.root_succession import RootChainMismatch
 from federation.sync.bundle_forks import ChildVersions
 from federation.sync.bundles import BundleChecker, RunStatus, SecondPass, held_positions
 from federation.sync.link_scope import LinkScope
@@ -86,17 +86,17 @@ _REFUSED = {
 
 
 _ROOT_CHAIN_ERRORS = {
-    Difference.FOREIGN: (
+    RootChainMismatch.FOREIGN: (
         "BUNDLE_ROOT_CHAIN_FOREIGN",
         "names roots of signatures among which the one of trust.root_public_key is not, or another genesis. It is of "
         "another federation, or of whoever stole an earlier root key",
     ),
-    Difference.FORKED: (
+    RootChainMismatch.FORKED: (
         "BUNDLE_ROOT_CHAIN_FORKED",
         "names another root after one that both sides know than is known here. One of the two was signed by a stolen "
         "root key; find out which before any further exchange",
     ),
-    Difference.NEEDED_HERE: (
+    RootChainMismatch.NEEDED_HERE: (
         "BUNDLE_ROOT_CHAIN_NEEDED",
         "begins with a genesis that trust.root_public_key did not sign itself, and its chain of roots leads from there "
         "to that key. Take the chain out with souverixctl bundle inspect --root-chain FILE, name that file in "
@@ -245,9 +245,7 @@ class Importer:
         stamps = [
             state.term_start_stamps.get(d, 0) for d in state.authority.path_of(own_domain) or ()
         ]
-        return max(
-            self._now_ms, self._ledger.known_ms(manifest), wall_ms_of(max(stamps, default=0))
-        )
+        return max(self._now_ms, self._ledger.known_ms(manifest), hlc_to_ms(max(stamps, default=0)))
 
     async def _verify(
         self,

@@ -16,7 +16,7 @@ from controller.sync.content.sboms import MAX_WANTED
 from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.bundles import held_positions
 from souverix.internal.v1 import bundle_pb2, feeds_pb2, sync_pb2
 from souverix.trust.durable_files import write_durably
@@ -42,7 +42,7 @@ class Ledger:
         """Returns what is known of a peer, or None if no bundles were exchanged with it."""
         return self._loaded().get(controller)
 
-    def held(self, controller: str, state: State) -> dict[StreamId, int]:
+    def held(self, controller: str, state: FederationState) -> dict[StreamId, int]:
         """Returns what a peer said it holds, limited to what this log holds too."""
         peer = self._loaded().get(controller)
         return {} if peer is None else held_positions(peer.held, state)

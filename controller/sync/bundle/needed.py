@@ -21,8 +21,8 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for, contents_of, payloads_of, platform_of
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import ARTIFACT
-from federation.state.scan import Scan
-from federation.state.state import State
+from federation.state.scan import StateScan
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
 
 #: Nodes that are read before other tasks may run.
@@ -54,7 +54,7 @@ class _Wanted(NamedTuple):
     machine: _Machine
 
 
-async def needed_in(state: State, root_domain: str) -> list[Content]:
+async def needed_in(state: FederationState, root_domain: str) -> list[Content]:
     """Returns the contents of the versions that are desired in a domain and below.
 
     These are the desired, assigned and previous versions of the known nodes, and the versions that policies may bring
@@ -98,7 +98,7 @@ async def needed_in(state: State, root_domain: str) -> list[Content]:
     return _distinct(content for each in wanted for content in _contents(supply_policy, each))
 
 
-async def payloads_for_undo(state: State, root_domain: str) -> dict[str, str]:
+async def payloads_for_undo(state: FederationState, root_domain: str) -> dict[str, str]:
     """Returns the payloads that rollbacks would need in a subtree, each with the policy or node that needs it."""
     supply_policy, wanted = AdmissionPolicy(state, 0), dict[_Wanted, str]()
     for domain in list(state.authority.subtree_of(root_domain)):
@@ -124,7 +124,7 @@ async def payloads_for_undo(state: State, root_domain: str) -> dict[str, str]:
     }
 
 
-def declared_with(state: State, digests: Collection[str]) -> list[Content]:
+def declared_with(state: FederationState, digests: Collection[str]) -> list[Content]:
     """Returns the contents that some digests name, of all releases that are known here."""
     specs = (
         ARTIFACT.read(state, domain, subject)
@@ -136,19 +136,19 @@ def declared_with(state: State, digests: Collection[str]) -> list[Content]:
 
 
 async def _nodes(
-    state: State, domain: str, supply_policy: AdmissionPolicy
+    state: FederationState, domain: str, supply_policy: AdmissionPolicy
 ) -> AsyncIterator[tuple[AssignedNode, _Machine]]:
     """Yields each node of a domain with its platform."""
     for number, subject in enumerate([each.subject for each in nodes_in(state, domain)]):
         if not number % NODES_PER_SLICE:
             await asyncio.sleep(0)
-            facts = Scan(state)
+            facts = StateScan(state)
             assignments = Assignments(facts, domain, supply_policy)
         platform = platform_of(facts, domain, subject)
         yield assignments.of(subject), _Machine(platform.architecture, platform.hardware_model)
 
 
-def _targets(state: State, domain: str) -> Iterator[StateDeclaration]:
+def _targets(state: FederationState, domain: str) -> Iterator[StateDeclaration]:
     """Yields the revisions that a rollout, a rollback or an approval may bring to the nodes of a domain."""
     for history in histories_along(state, domain):
         if history.is_staged or history.awaits_approval:

@@ -17,7 +17,7 @@ from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutco
 from controller.replica.replica import Replica
 from controller.sync.log_search import search_log
 from federation.errors import PeerError
-from federation.events.chain import REMOVED, extend, matches_seal
+from federation.events.chain import REMOVED, extend_chain, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.bundle_forks import ChildVersions, rejected_by_parent
@@ -176,7 +176,7 @@ def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, 
         yield run.seal.sequence, run.seal.chain_hash
         return
     for sequence, event in enumerate(run.events, run.first_sequence):
-        chain_hash = extend(chain_hash, (event,))
+        chain_hash = extend_chain(chain_hash, (event,))
         yield sequence, chain_hash
 
 

@@ -11,8 +11,8 @@ from controller.config.sections import ControllerConfig
 from controller.replica.children import children_of
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
-from federation.state.retirement import why_retired
-from federation.state.state import State
+from federation.state.retirement import retirement_message
+from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.formats.bundle.layout import AUDITORS
@@ -56,13 +56,13 @@ class BundlePeer:
 AUDITING = BundlePeer(AUDITORS, "", AuditScope())
 
 
-def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePeer:
+def peer_of(config: ControllerConfig, state: FederationState, controller: str) -> BundlePeer:
     """Returns the peer with that id. Raises like `link_with`."""
     scope = link_with(config, state, controller)
     return BundlePeer(controller, scope.peer_domain, scope, scope.peer_role is PeerRole.PARENT)
 
 
-def resolve_peer_id(config: ControllerConfig, state: State, name: str) -> str:
+def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str) -> str:
     """Returns the controller ID of the peer whose domain is `name`, or else `name`. Controller IDs take precedence."""
     domains = dict(children_of(config, state))
     if config.parent is not None:
@@ -73,9 +73,9 @@ def resolve_peer_id(config: ControllerConfig, state: State, name: str) -> str:
     return next((controller for controller, domain in domains.items() if domain == name), name)
 
 
-def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
+def link_with(config: ControllerConfig, state: FederationState, controller: str) -> LinkScope:
     """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a retired child."""
-    if reason := why_retired(state, state.authority.domain_served_by(controller) or ""):
+    if reason := retirement_message(state, state.authority.domain_served_by(controller) or ""):
         raise WrongState(reason, controller=controller)
     own_domain = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:

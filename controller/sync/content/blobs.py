@@ -34,7 +34,7 @@ from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.data_policy import BLOBS, restricting_domain
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.sync.child_limits import Limited
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import restart_on_failure, spawn
@@ -141,7 +141,7 @@ class BlobExchange:
             subjects = list(state.subjects_of(domain, "nodes"))
             for start in range(0, len(subjects), NODES_PER_BATCH):
                 named = {}
-                scan = Scan(state)
+                scan = StateScan(state)
                 for subject in subjects[start : start + NODES_PER_BATCH]:
                     if not may_be(state, domain, subject, HAS_BLOBS):
                         continue

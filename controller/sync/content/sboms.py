@@ -29,7 +29,7 @@ from controller.sync.content.stored_sboms import (
 )
 from controller.sync.driver import SessionDriver, monotonic_ms
 from federation.state.data_policy import BLOBS, PAYLOADS, restricting_domain
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.child_limits import Limited
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -49,7 +49,7 @@ MAX_PAUSE_S = 300.0
 WAIT_S = 10.0
 
 
-def keeping_domain(state: State, holder: str, domain: str, reader: str) -> str:
+def keeping_domain(state: FederationState, holder: str, domain: str, reader: str) -> str:
     """Returns the domain whose data policy keeps an SBOM of `domain`, stored in `holder`, from `reader`; or "".
 
     An artifact's SBOM is a blob, and it tells what is in a payload. So either rule keeps it.

@@ -17,7 +17,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import ARTIFACT
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, observation_pb2
 
@@ -35,7 +35,7 @@ class DeclaredSbom(NamedTuple):
         return cls(domain, reference.digest, tuple(chunks_in(reference)))
 
 
-def artifacts_of(state: State, domain: str) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
+def artifacts_of(state: FederationState, domain: str) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
     """Yields the artifacts that exist in a domain."""
     for subject in state.subjects_of(domain, "artifacts"):
         write = state.winner(Key(domain, subject, ARTIFACT))
@@ -43,7 +43,7 @@ def artifacts_of(state: State, domain: str) -> Iterator[Write[artifact_pb2.Artif
             yield write
 
 
-def declared_sbom(state: State, domain: str, digest: str) -> DeclaredSbom | None:
+def declared_sbom(state: FederationState, domain: str, digest: str) -> DeclaredSbom | None:
     """Returns an SBOM that an artifact of a domain names, or None."""
     for write in artifacts_of(state, domain) if digest else ():
         # The digest appears literally in the event, so only events that contain it need decoding.

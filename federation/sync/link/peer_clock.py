@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 
 #: Samples kept: less than a minute of heartbeats, so that the drift of a clock does not count.
 CLOCK_SAMPLES = 8
@@ -26,7 +26,7 @@ class PeerClock:
 
     def note(self, peer_clock: int, now_ms: int, round_trip_ms: int | None) -> None:
         """Adds the hybrid clock of a frame that has just arrived. `round_trip_ms` is None if it is not known."""
-        least_ms = wall_ms_of(peer_clock) - now_ms
+        least_ms = hlc_to_ms(peer_clock) - now_ms
         most_ms = math.inf if round_trip_ms is None else least_ms + max(0, round_trip_ms)
         likely_most_ms = least_ms + self._longest_ms if round_trip_ms is None else most_ms
         if any(least > likely_most_ms or most < least_ms for least, most in self._ranges_ms):

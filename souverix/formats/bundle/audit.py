@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 from typing import BinaryIO
 
 from federation.errors import InvalidWrite
-from federation.events.chain import chain_start, extend
-from federation.events.clock import stamp_of
+from federation.events.chain import chain_start, extend_chain
+from federation.events.clock import ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import PENDING_REASONS, check_run
 from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
-from federation.rules.root_succession import roots_of
+from federation.rules.root_succession import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.receipt import check_shape
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import AUDITORS
@@ -112,7 +112,7 @@ class _Claim:
         self.message, self.signature = message, signature
         return True
 
-    def check(self, state: State, domain: str) -> None:
+    def check(self, state: FederationState, domain: str) -> None:
         """Verifies the signature, for a controller of `domain`. Raises `BundleRefused`."""
         key = state.keys.public_key(self.controller, self.key_id)
         if key is None:
@@ -155,7 +155,7 @@ class _ChainChecker:
                 "GAP",
                 f"events {last + 1} to {run.first_sequence - 1} are missing",
             )
-        elif extend(chain_hash, run.events) != run.seal.chain_hash:
+        elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
             report.stop(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
         return chain_hash if report.status is ProofStatus.PROVED else None
@@ -180,7 +180,7 @@ def verify_audit(
             Reason.NOT_AN_AUDIT,
             "the file is a bundle for a controller; an export of the audit log is made by souverixctl audit export",
         )
-    if manifest.root_chain and root_key not in roots_of(manifest.root_chain):
+    if manifest.root_chain and root_key not in root_keys_in_chain(manifest.root_chain):
         raise BundleRefused(
             Reason.ROOT_UNKNOWN,
             "this key is none of the roots that the file names; is it the key of another federation?",
@@ -212,7 +212,9 @@ def verify_audit(
     return AuditReport(manifest, reports, uncovered, list(gaps.values()))
 
 
-def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
+def _replay_control(
+    reader: BundleReader, root_key: bytes
+) -> tuple[FederationState, list[StreamReport]]:
     """Replays the control lane like a controller.
 
     Returns the state, and a report for each stream. Raises `BundleRefused`.
@@ -221,7 +223,9 @@ def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[
     create_ms = reader.manifest.create_time.ToMilliseconds()
     for _ in range(MAX_REPLAYS):
         chain = reader.manifest.root_chain
-        state = State(_NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain)
+        state = FederationState(
+            _NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain
+        )
         checker = _ChainChecker()
         for stream, run in _runs(reader, Lane.CONTROL):
             if checker.check(stream, run) is not None:
@@ -229,7 +233,7 @@ def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[
                     offset=state.next_offset,
                     runs=[run],
                     time_ms=create_ms,
-                    clock=stamp_of(create_ms),
+                    clock=ms_to_hlc(create_ms),
                 )
                 state.apply(state.next_offset, commit)
         if state.validity.is_final:
@@ -242,7 +246,7 @@ def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[
     )
 
 
-def _report_control(state: State, report: StreamReport) -> None:
+def _report_control(state: FederationState, report: StreamReport) -> None:
     stream_state = state.streams.get(report.stream)
     if stream_state is None:
         return
@@ -258,7 +262,9 @@ def _report_control(state: State, report: StreamReport) -> None:
         report.stop(ProofStatus.UNPROVED, stream_state.waiting_reason, where)
 
 
-def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: bytes) -> None:
+def _check_run(
+    state: FederationState, report: StreamReport, run: event_pb2.Run, before: bytes
+) -> None:
     """Checks a complete run of events against the keys, and against decisions on its stream.
 
     `before` is the chain hash before the run.
@@ -268,7 +274,7 @@ def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: b
     limit = state.limit(stream)
     if limit is not None and last >= limit.last:
         counting = run.events[: max(0, limit.last - run.first_sequence + 1)]
-        if limit.chain_hash and counting and extend(before, counting) != limit.chain_hash:
+        if limit.chain_hash and counting and extend_chain(before, counting) != limit.chain_hash:
             report.stop(ProofStatus.BROKEN, CHAIN_CONTRADICTED, where)
             return
         if last > limit.last:

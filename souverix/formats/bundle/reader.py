@@ -21,11 +21,11 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import key_id_of, matches_seal
+from federation.events.chain import compute_key_id, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
-from federation.rules.root_succession import RootChainRefused, check_chain
+from federation.rules.root_succession import InvalidRootChain, check_chain
 from souverix.formats.bundle.encryption import GRANT_POSITION, decrypt, recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import (
@@ -168,7 +168,7 @@ def open_with_key(file: BinaryIO, public_key: bytes) -> BundleReader:
     """Opens a bundle that is signed by `public_key` or by a key that follows from it. Raises like `BundleReader`."""
     bundle = UnverifiedBundle(file)
     return bundle.open(
-        bundle.key_proof(lambda key: key.key_id == key_id_of(public_key)), public_key
+        bundle.key_proof(lambda key: key.key_id == compute_key_id(public_key)), public_key
     )
 
 
@@ -290,7 +290,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
         seen.add(stream)
     try:
         check_chain(Ed25519Verifier(), manifest.root_chain)
-    except RootChainRefused as error:
+    except InvalidRootChain as error:
         raise BundleRefused(
             Reason.ROOT_CHAIN_INVALID, f"its chain of roots is invalid: {error}"
         ) from error

@@ -9,12 +9,12 @@ from google.protobuf.message import DecodeError
 
 from federation.rules.root_succession import (
     MAX_SUCCESSIONS,
+    InvalidRootChain,
     RootChain,
-    RootChainRefused,
     check_chain,
     genesis_hash,
-    roots_of,
-    succeed,
+    root_keys_in_chain,
+    sign_succession,
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -52,7 +52,7 @@ def read_chain(data: bytes) -> signing_key_pb2.RootChain:
         check_chain(Ed25519Verifier(), chain.successions)
     except DecodeError as error:
         raise RootFileRefused("it holds no chain of roots") from error
-    except RootChainRefused as error:
+    except InvalidRootChain as error:
         raise RootFileRefused(f"{error.rejection.value}: {error}") from error
     if not chain.successions:
         raise RootFileRefused("it holds no succession")
@@ -61,7 +61,7 @@ def read_chain(data: bytes) -> signing_key_pb2.RootChain:
 
 def root_keys(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[str]:
     """The public keys of a chain's roots in hexadecimal, the first root first. Empty for an empty chain."""
-    return [root.hex() for root in roots_of(chain)]
+    return [root.hex() for root in root_keys_in_chain(chain)]
 
 
 def read_genesis(data: bytes) -> facts_pb2.Genesis:
@@ -89,20 +89,20 @@ def extend_chain(
     the bootstrap record, or if the result is invalid.
     """
     last = _Root(old)
-    expected = roots_of(before)[-1] if before else last.public_key
+    expected = root_keys_in_chain(before)[-1] if before else last.public_key
     if last.public_key != expected:
         raise RootFileRefused(
             f"the old key is root {last.public_key.hex()}, and the chain ends with root {expected.hex()}"
         )
     try:
         if not RootChain(Ed25519Verifier(), expected, before).is_genesis_valid(genesis):
-            first = roots_of(before)[0] if before else expected
+            first = root_keys_in_chain(before)[0] if before else expected
             raise RootFileRefused(
                 f"the genesis is of another root or federation: root {first.hex()} did not sign it for this chain"
             )
-        succession = succeed(before, genesis_hash(genesis), last, _Root(new))
+        succession = sign_succession(before, genesis_hash(genesis), last, _Root(new))
         chain = signing_key_pb2.RootChain(successions=[*before, succession])
         check_chain(Ed25519Verifier(), chain.successions)
-    except RootChainRefused as error:
+    except InvalidRootChain as error:
         raise RootFileRefused(f"{error.rejection.value}: {error}") from error
     return chain

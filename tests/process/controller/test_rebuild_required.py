@@ -19,7 +19,7 @@ from federation.events import aspects
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.rules.bounds import KnownInvalidations
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import seal_of
@@ -95,7 +95,7 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
 
     async with run_replica(config, known_invalidations) as replica:
         await until(lambda: is_leader_of_root(replica), "leadership")
-        state: State = replica.state
+        state: FederationState = replica.state
         assert state.winner(POLICY) is None
         assert state.validity.is_final
     # From now on what is kept beside the log says the same.

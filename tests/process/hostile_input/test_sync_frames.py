@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
 from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, Attacked
@@ -154,7 +154,7 @@ def test_a_stamp_from_the_far_future_moves_no_clock_and_ranks_as_of_its_arrival(
         return attacked.root.streams(HOSTILE)[f"{ROOT}-control", "control"][0]
 
     before = written_by_root()
-    run = attacked.forger(2).run(HOSTILE, "early", stamp=stamp_of(now_ms + year_ms))
+    run = attacked.forger(2).run(HOSTILE, "early", stamp=ms_to_hlc(now_ms + year_ms))
     with attacked.child() as child:
         child.begin()
         child.send_runs(run)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.storage.retention import Superseded
+from federation.storage.retention import SupersededEventFinder
 from tests.simulation.world import InvariantViolated
 from tests.simulation.year import MONTHS, NODES, play_year
 
@@ -26,6 +26,6 @@ def test_other_years_hold_every_invariant(seed: int) -> None:
 
 
 def test_a_year_in_which_no_history_is_removed_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Superseded, "scan", lambda superseded, commit: None)
+    monkeypatch.setattr(SupersededEventFinder, "scan", lambda superseded, commit: None)
     with pytest.raises(InvariantViolated, match="old reports"):
         play_year(SEED)

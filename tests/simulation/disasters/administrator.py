@@ -11,7 +11,7 @@ from controller.fleet import recovery
 from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_SEALED
 from federation.events.identifiers import Key, StreamId
 from federation.state.retirement import retirement_key
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync import grants
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
@@ -46,7 +46,7 @@ class Withdrawal:
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
 
-    def is_effective(self, state: State) -> bool:
+    def is_effective(self, state: FederationState) -> bool:
         """Returns whether a state enforces this decision."""
         if self.key.aspect == RETIREMENT:
             return self.zone.domain in state.authority.retired
@@ -55,7 +55,7 @@ class Withdrawal:
             return bool(sealed >= self.body.incarnation)
         return bool(state.siblings(self.key))
 
-    def is_undone(self, state: State) -> bool:
+    def is_undone(self, state: FederationState) -> bool:
         """Returns whether a state trusts the controller that this decision has locked out."""
         is_member = self.zone.domain in state.authority.records
         return is_member and self.key.aspect != REVOCATION and not self.is_effective(state)
@@ -212,12 +212,12 @@ class Administrator:
             at.leader.submit(decide, remember)
 
 
-def positions_of(state: State) -> dict[StreamId, Position]:
+def positions_of(state: FederationState) -> dict[StreamId, Position]:
     """Returns how far each stream is valid in a state."""
     return {stream: position_now(held) for stream, held in state.streams.items()}
 
 
-def _unknown_terms(state: State) -> Iterator[str]:
+def _unknown_terms(state: FederationState) -> Iterator[str]:
     """Yields the domains of which a waiting event has seen a later term than the state knows."""
     tree = state.authority
     for stream, held in state.streams.items():

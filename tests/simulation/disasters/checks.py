@@ -16,7 +16,7 @@ I33: no zone's log reveals a decision about a sibling.
 from __future__ import annotations
 
 from federation.events.aspects import RETIREMENT
-from federation.state.state import State
+from federation.state.state import FederationState
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
 from tests.simulation.disasters.fleet import DisasterFleet, Leader, leader_of
 from tests.simulation.fleet import Controller
@@ -32,7 +32,7 @@ class Checks:
         #: The incarnation of the restored backup. A later one means that the victim has detected the restore.
         self.restored_incarnation: int | None = None
 
-    def check_trust(self, state: State, leader: Leader) -> None:
+    def check_trust(self, state: FederationState, leader: Leader) -> None:
         """Checks I30 after a commit of the victim."""
         victim, restored = self._fleet.victim, self.restored_incarnation
         if restored is None or victim.origin(state).incarnation <= restored:

@@ -7,7 +7,7 @@ from typing import Any
 
 from controller.fleet import recovery
 from controller.pki.membership_cipher import MembershipCipher
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from tests.simulation.disasters.bundles import exchange
@@ -82,7 +82,7 @@ class DisasterFleet(Fleet):
         #: The zones that the administrator has given up.
         self.stolen: set[Controller] = set()
         #: Called whenever the state of the victim's leader has changed.
-        self.observe: Callable[[State, Leader], None] = lambda *_: None
+        self.observe: Callable[[FederationState, Leader], None] = lambda *_: None
         self.leaders: dict[Replica, Leader] = {}
 
     def reconcile(self, replica: Replica, applied: Applied | None) -> None:
@@ -160,7 +160,7 @@ class DisasterFleet(Fleet):
     def _parent(self, child: Controller) -> Controller:
         return self.controllers[self.parents[child.number]]
 
-    def _parent_state(self, child: Controller) -> State:
+    def _parent_state(self, child: Controller) -> FederationState:
         return leader_of(self._parent(child)).state
 
 

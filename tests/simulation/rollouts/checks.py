@@ -20,7 +20,7 @@ from controller.fleet.revisions.history import Revision, history_of
 from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.formatting import enum_field_name
@@ -115,7 +115,7 @@ class Checks:
                 self._known_commands.setdefault((command_id, node), known)
 
     def _check_record(
-        self, state: State, rollout: Rollout, before: RolloutRun, record: RolloutRun
+        self, state: FederationState, rollout: Rollout, before: RolloutRun, record: RolloutRun
     ) -> None:
         """I24: no more nodes count as updated than have soaked. I20: only a user can accept a failed canary."""
         run, nodes = rollout.run, self._rollouts.nodes
@@ -262,11 +262,13 @@ class Checks:
             assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}"
         )
 
-    def node_moving(self, state: State, node: Node) -> None:
+    def node_moving(self, state: FederationState, node: Node) -> None:
         """Records the commands whose steps must move with a node."""
         self._moved_commands[node] |= _commands_for(state, node)
 
-    def delivering(self, state: State, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
+    def delivering(
+        self, state: FederationState, node: Node, delivered: action_pb2.ResolvedConfig
+    ) -> None:
         """I26: a delivery is the guarded merge of the pins and the override. I29: all of its revisions are approved."""
         if not delivered.components or delivered == self._last_delivered.get(node):
             return
@@ -311,7 +313,7 @@ class Checks:
             )
 
 
-def _commands_for(state: State, node: Node) -> set[str]:
+def _commands_for(state: FederationState, node: Node) -> set[str]:
     """Returns the IDs of the commands in a node's steps, in any domain."""
     return {
         step.command_id

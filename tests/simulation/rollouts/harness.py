@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.facts import Facts, authority_in
 from controller.fleet.twin.drift import NodeDrift
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import policy_pb2
 from tests.simulation.disasters.bundles import exchange
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -87,7 +87,7 @@ class Rollouts:
 
     # Events.
 
-    def note(self, replica: Replica, applied: Applied | None) -> None:
+    def note(self, replica: Replica, applied: AppliedCommit | None) -> None:
         """Handles a leader's commit, or its election if `applied` is None."""
         if applied is None:
             self.leaders[replica] = Leader(self, replica)

@@ -33,7 +33,7 @@ from federation.events.aspects import (
     PLACEMENT,
 )
 from federation.events.identifiers import Key
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from federation.writes.placement import carry_late_writes, finish_moves, half_moves, late_writes
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2, connectivity_pb2
@@ -91,7 +91,7 @@ class Leader:
             batch_ms = BATCH_MS if self._fleet.healed else BATCH_DURING_FAULTS_MS
             self._replica.later(self._fleet.world.between(*batch_ms), self._work)
 
-    def note(self, applied: Applied) -> None:
+    def note(self, applied: AppliedCommit) -> None:
         """Queues the work that a commit causes."""
         self._changes.publish(applied)
         self.queue(self._engine.note(applied))

@@ -29,7 +29,7 @@ from federation.events.aspects import (
     JOB,
     NODE_SPEC,
 )
-from federation.rules.authority import Placement
+from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
 from souverix.internal.v1 import facts_pb2
@@ -395,9 +395,9 @@ class Users:
             place = proposal.state.authority.decide_write(
                 me.controller, me.domain, domain, link_up=not at
             ).place
-            if place is Placement.FORWARD:
+            if place is WriteRoute.FORWARD:
                 raise WrongState(f"another controller is the master-of-record of {domain}")
-            write(WriteContext(proposal, AUTHOR, place is Placement.LOCAL_UNCONFIRMED))
+            write(WriteContext(proposal, AUTHOR, place is WriteRoute.LOCAL_UNCONFIRMED))
 
         def done(value: None, error: Exception | None) -> None:
             if error is not None and tries > 1:

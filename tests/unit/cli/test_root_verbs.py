@@ -9,7 +9,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from federation.rules.root_succession import roots_of, succeed
+from federation.rules.root_succession import root_keys_in_chain, sign_succession
 from souverix.cli.exit_codes import ExitCode
 from souverix.formats.bundle.root_chain import read_chain
 from souverix.trust.keys import SigningKey, to_pem
@@ -59,7 +59,7 @@ async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(
     ran = await succession(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
     assert json.loads(ran.out)["rootPublicKey"] == roots[2].public_key.hex()
     chain = read_chain(content("twice.bin"))
-    assert roots_of(chain.successions) == [root.public_key for root in roots]
+    assert root_keys_in_chain(chain.successions) == [root.public_key for root in roots]
 
 
 async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(
@@ -124,7 +124,9 @@ async def test_a_chain_is_published_as_a_whole(
 async def test_a_controllers_chain_is_shown_and_written(
     roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
 ) -> None:
-    chain = signing_key_pb2.RootChain(successions=[succeed([], bytes(32), roots[0], roots[1])])
+    chain = signing_key_pb2.RootChain(
+        successions=[sign_succession([], bytes(32), roots[0], roots[1])]
+    )
     reply = signing_key_pb2.GetRootChainResponse(
         configured_public_key=roots[0].public_key,
         current_public_key=roots[1].public_key,
@@ -150,7 +152,7 @@ async def test_a_bundle_shows_its_chain_and_gives_it_out(
 ) -> None:
     export = Export(tmp_path)
     head = export.head()
-    head.root_chain.append(succeed([], bytes(32), roots[0], roots[1]))
+    head.root_chain.append(sign_succession([], bytes(32), roots[0], roots[1]))
     export.head = lambda: head  # type: ignore[method-assign]
     [path] = export.written()
     ran = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")

@@ -17,7 +17,7 @@ from controller.config.file import load_config
 from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidWrite
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS
-from federation.events.codec import aspect_named
+from federation.events.codec import aspect_by_name
 from federation.events.invalid_values import (
     MAX_DURATION_SECONDS,
     MAX_SECONDS,
@@ -124,7 +124,7 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
     await operated.done("set", "desired-state", "odd", "--version", "app=1", "--config", "app:x=1")
     for aspect in ASPECTS:
         await operated.write(
-            "nodes/odd", aspect_named(aspect), fill(getattr(event_pb2.Event(), aspect), odd)
+            "nodes/odd", aspect_by_name(aspect), fill(getattr(event_pb2.Event(), aspect), odd)
         )
     broken = {}
     for line in COMMANDS:

@@ -14,7 +14,7 @@ from controller.eventlog.port import Log
 from controller.features import audit, conflicts, domains, peers, rollouts
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from souverix.v1 import authority_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
@@ -42,7 +42,7 @@ class Federation:
         self, top: Controller, new: Ed25519Signer
     ) -> list[signing_key_pb2.RootSuccession]:
         """Replaces the first root key, with a call to the API. Returns the chain."""
-        chain = [succeed([], top.state.keys.roots.genesis_hash, self.root, new)]
+        chain = [sign_succession([], top.state.keys.roots.genesis_hash, self.root, new)]
         request = signing_key_pb2.PublishRootChainRequest(
             chain=signing_key_pb2.RootChain(successions=chain)
         )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from federation.events import aspects
 from federation.events.aspects import RUN_DECISION
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -33,7 +33,7 @@ class Tree:
         return MemoryController("observer", ROOT, self.root.root_signer)
 
 
-def version(state: State, key: Key = POLICY) -> str:
+def version(state: FederationState, key: Key = POLICY) -> str:
     winner = state.winner(key)
     return winner.body().version if winner is not None else ""
 
@@ -60,7 +60,7 @@ def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Rec
     return at.submit(receive)
 
 
-def facts(state: State) -> dict[str, object]:
+def facts(state: FederationState) -> dict[str, object]:
     """Returns the facts of a state, which must not depend on the order in which they arrived."""
     return {
         "table": {
@@ -86,7 +86,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
-        seal=seal(old, stream, 1, extend(chain_start(stream), [event])),
+        seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
     assert taken(tree.region, run) is Receipt.TAKEN
     tree.zone.rotate_key()

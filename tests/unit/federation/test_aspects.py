@@ -17,13 +17,13 @@ from controller.replica.shortening import REPORTED_ASPECTS
 from controller.rpc.rules.table import CHECKS, RULES
 from federation.errors import NotFound
 from federation.events.aspects import DECLARED, JOB, POLICY
-from federation.events.chain import SHORTENED_LANES
-from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_named
+from federation.events.chain import COMPACTABLE_LANES
+from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_by_name
 from federation.events.identifiers import Aspect, Key, Lane
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, GRANTING_ASPECTS
-from federation.rules.bounds import BOUNDING_FACTS
+from federation.rules.bounds import INVALIDATING_ASPECTS
 from federation.state.applied import TRANSITION_ASPECTS
-from federation.state.deletions import VALUES
+from federation.state.deletions import VALUE_ASPECTS
 from federation.state.plain_writes import CORE_ASPECTS
 from federation.state.state import ACCUMULATING_ASPECTS
 from federation.writes.placement import CARRIED_ASPECTS
@@ -46,7 +46,7 @@ def test_every_aspect_declares_all_that_is_required() -> None:
         options = aspect.options
         assert all((options.lane, options.backlog, options.merge, options.owner)), aspect
         assert bool(options.deletion) == (aspect in STRATEGY_ASPECTS), aspect
-        assert bool(options.retention) == (aspect.lane in SHORTENED_LANES), aspect
+        assert bool(options.retention) == (aspect.lane in COMPACTABLE_LANES), aspect
         assert bool(options.write.role) == options.HasField("write"), aspect
         assert all(options.write.autonomy), aspect
 
@@ -73,7 +73,7 @@ def test_released_aspects_are_treated_as_they_were() -> None:
         },
         "contested": [each for each in DECLARED if each.contested],
         "by_strategy": STRATEGY_ASPECTS,
-        "deleted_with_their_subject": VALUES,
+        "deleted_with_their_subject": VALUE_ASPECTS,
         "automatic": with_deletion(aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS),
         "deletion_wins": with_deletion(aspect_pb2.DELETION_WINS),
         "moved": CARRIED_ASPECTS,
@@ -81,7 +81,7 @@ def test_released_aspects_are_treated_as_they_were() -> None:
         "transitions": TRANSITION_ASPECTS,
         "granting": GRANTING_ASPECTS,
         "about_a_controller": BATCH_DECISION_ASPECTS,
-        "bounding": BOUNDING_FACTS,
+        "bounding": INVALIDATING_ASPECTS,
         "accumulating": ACCUMULATING_ASPECTS,
         "closing": CLOSING_ASPECTS,
         "core": CORE_ASPECTS,
@@ -107,8 +107,8 @@ def test_an_aspect_reads_its_value(root: MemoryController) -> None:
 
 
 def test_an_aspect_of_a_later_release_keeps_its_name_and_has_no_conflicts() -> None:
-    assert aspect_named("policy") is POLICY
-    novelty = aspect_named("novelty")
+    assert aspect_by_name("policy") is POLICY
+    novelty = aspect_by_name("novelty")
     assert (novelty, novelty.contested) == ("novelty", False)
 
 

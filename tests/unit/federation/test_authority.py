@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 
-from federation.errors import AuthorityError, OutOfReach, WrongState
+from federation.errors import AuthorityError, DomainOutOfScope, WrongState
 from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Origin
-from federation.rules.authority import AuthorityTable, Placement, next_record
+from federation.rules.authority import AuthorityTable, WriteRoute, next_authority_record
 from souverix.v1 import authority_pb2
 
 #: domain -> (parent, controller)
@@ -138,14 +138,14 @@ def decide(
     domain: str,
     *,
     link_up: bool,
-) -> Placement:
+) -> WriteRoute:
     own = made.domain_served_by(controller) or ""
     return made.decide_write(controller, own, domain, link_up=link_up).place
 
 
 @pytest.mark.parametrize("link_up", [True, False])
 def test_master_of_record_writes_itself(link_up: bool) -> None:
-    assert decide(table(), "edge-a1-control", "edge-a1", link_up=link_up) is Placement.LOCAL
+    assert decide(table(), "edge-a1-control", "edge-a1", link_up=link_up) is WriteRoute.LOCAL
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_master_of_record_writes_itself(link_up: bool) -> None:
 def test_others_pass_a_write_on_while_the_link_is_up(controller: str, domain: str) -> None:
     autonomous = record(table().domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
-    assert decide(made, controller, domain, link_up=True) is Placement.FORWARD
+    assert decide(made, controller, domain, link_up=True) is WriteRoute.FORWARD
     assert made.decide_write(controller, "x", domain, link_up=True).master == TREE[domain][1]
 
 
@@ -172,7 +172,7 @@ def autonomy(granted: bool) -> authority_pb2.Autonomy:
 @pytest.mark.parametrize("domain", ["global", "region-b"])
 def test_autonomy_reaches_no_further_than_the_own_subtree(domain: str) -> None:
     made = table(record("region-a", autonomy=autonomy(True)))
-    with pytest.raises(OutOfReach, match=TREE[domain][1]):
+    with pytest.raises(DomainOutOfScope, match=TREE[domain][1]):
         decide(made, "region-a-control", domain, link_up=False)
 
 
@@ -191,8 +191,10 @@ def test_master_that_is_to_hand_over_writes_no_more() -> None:
 
 def test_next_master_writes_as_master_only_once_its_record_is_in_force() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
-    assert decide(made, "region-a-control", "edge-a1", link_up=True) is Placement.FORWARD
-    assert decide(made, "region-a-control", "edge-a1", link_up=False) is Placement.LOCAL_UNCONFIRMED
+    assert decide(made, "region-a-control", "edge-a1", link_up=True) is WriteRoute.FORWARD
+    assert (
+        decide(made, "region-a-control", "edge-a1", link_up=False) is WriteRoute.LOCAL_UNCONFIRMED
+    )
 
 
 # The next record.
@@ -200,14 +202,18 @@ def test_next_master_writes_as_master_only_once_its_record_is_in_force() -> None
 
 def test_planned_transfer_first_names_who_is_to_follow() -> None:
     current = record("edge-a1", since=[1, 1, 1])
-    made = next_record(current, "region-a-control", force=False, reason="works", parent_term=(1, 1))
+    made = next_authority_record(
+        current, "region-a-control", force=False, reason="works", parent_term=(1, 1)
+    )
     assert (made.master_of_record, made.next_master) == ("edge-a1-control", "region-a-control")
     assert (made.term, list(made.since)) == (1, [1, 1, 1])
 
 
 def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_tenure() -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
-    made = next_record(current, "region-a-control", force=True, reason="fire", parent_term=(1, 4))
+    made = next_authority_record(
+        current, "region-a-control", force=True, reason="fire", parent_term=(1, 4)
+    )
     assert (made.master_of_record, made.next_master, made.forced) == ("region-a-control", "", True)
     assert (made.term, list(made.since)) == (2, [1, 4, 2])
     assert current.master_of_record == "edge-a1-control"
@@ -216,7 +222,9 @@ def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_tenure() ->
 @pytest.mark.parametrize("force", [True, False])
 def test_transfer_to_the_present_master_calls_a_pending_one_off(force: bool) -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
-    made = next_record(current, "edge-a1-control", force=force, reason="no", parent_term=(1, 1))
+    made = next_authority_record(
+        current, "edge-a1-control", force=force, reason="no", parent_term=(1, 1)
+    )
     assert (made.master_of_record, made.next_master) == ("edge-a1-control", "")
     assert list(made.since) == [1, 1, 1]
 
@@ -225,6 +233,8 @@ def test_terms_of_successive_masters_grow() -> None:
     current = record("edge-a1", since=[1, 1, 1])
     terms = []
     for controller in itertools.islice(itertools.cycle(("region-a-control", "edge-a1-control")), 5):
-        current = next_record(current, controller, force=True, reason="x", parent_term=(1, 1))
+        current = next_authority_record(
+            current, controller, force=True, reason="x", parent_term=(1, 1)
+        )
         terms.append(tuple(current.since))
     assert terms == sorted(set(terms))

@@ -1,15 +1,15 @@
 from __future__ import annotations
 
-from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.rules.stream_index import StreamIndex
 from federation.sync.lag import RateMeter, sync_debt
 
 
 def index() -> StreamIndex:
     found = StreamIndex()
-    found.add(3, 10, 1000, {"policy": 2, "message": 1}, stamp_of(900))
-    found.add(4, 12, 2000, {"config": 1}, stamp_of(800))
-    found.add(9, 15, 3000, {"message": 5}, stamp_of(9_000))
+    found.add(3, 10, 1000, {"policy": 2, "message": 1}, ms_to_hlc(900))
+    found.add(4, 12, 2000, {"config": 1}, ms_to_hlc(800))
+    found.add(9, 15, 3000, {"message": 5}, ms_to_hlc(9_000))
     return found
 
 
@@ -22,13 +22,13 @@ def test_events_count_as_made_in_the_streams_order_and_not_after_they_came() -> 
     found = index()
     assert [found.made_by(run) for run in (-1, 0, 1, 2)] == [
         0,
-        stamp_of(900),
-        stamp_of(900),
-        stamp_of(3000 + MAX_AHEAD_MS),
+        ms_to_hlc(900),
+        ms_to_hlc(900),
+        ms_to_hlc(3000 + MAX_AHEAD_MS),
     ]
-    assert found.made_at(1, stamp_of(800)) == stamp_of(900)
-    assert found.made_at(2, stamp_of(2000)) == stamp_of(2000)
-    assert [found.run_made_after(stamp_of(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
+    assert found.made_at(1, ms_to_hlc(800)) == ms_to_hlc(900)
+    assert found.made_at(2, ms_to_hlc(2000)) == ms_to_hlc(2000)
+    assert [found.run_made_after(ms_to_hlc(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
     assert [found.run_of(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
 
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from controller.fleet.set_back import is_unrecorded
 from controller.pki.signing import Ed25519Signer
-from federation.errors import KeyNotInForce, NotFound, OutOfReach, WrongState
+from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, WrongState
 from federation.events.aspects import POLICY, STREAM_SEALED
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import truncate
@@ -87,7 +87,7 @@ def test_of_several_seals_the_lowest_position_holds(tree: Tree) -> None:
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
     chain = chain_start(stream_of(tree.zone))
-    chains = [chain := extend(chain, run.events) for run in runs_of(tree.zone)]
+    chains = [chain := extend_chain(chain, run.events) for run in runs_of(tree.zone)]
     for last, by in ((3, tree.region), (1, tree.root), (2, tree.region)):
         by.expel(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
     tree.root.receive_from(tree.region)
@@ -148,7 +148,7 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
     ]
     chain = chain_start(stream)
     for number, event in enumerate(told, 1):
-        chain = extend(chain, [event])
+        chain = extend_chain(chain, [event])
         run = event_pb2.Run(
             stream=stream_to_message(stream),
             first_sequence=number,
@@ -179,7 +179,7 @@ def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
         stream=held.stream,
         first_sequence=2,
         events=held.events,
-        seal=seal(tree.zone.signer, stream, 2, extend(bytes(32), held.events)),
+        seal=seal(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
     )
     assert taken(tree.region, fork, tree.root.name) is Receipt.GAP
 
@@ -196,7 +196,7 @@ def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
 def test_nobody_seals_the_streams_of_one_who_is_not_below(tree: Tree) -> None:
     sibling = controller_below(tree.region, "edge-a2-control", "edge-a2")
     tree.root.receive_from(tree.region)
-    with pytest.raises(OutOfReach):
+    with pytest.raises(DomainOutOfScope):
         domain_below(sibling.state, "edge-a2", tree.root.name)
     with pytest.raises(WrongState):
         domain_below(tree.region.state, "region-a", tree.region.name)
@@ -238,11 +238,11 @@ def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
     tree.zone.receive_from(tree.region)
-    with pytest.raises(KeyNotInForce, match="sealed"):
+    with pytest.raises(SigningKeyNotActive, match="sealed"):
         tree.zone.write_policy(ZONE, "again")
     stolen, tree.zone.signer = tree.zone.signer, Ed25519Signer.generate()
     tree.zone.go_on()
-    with pytest.raises(KeyNotInForce):
+    with pytest.raises(SigningKeyNotActive):
         tree.zone.write_policy(ZONE, "not yet")
 
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
@@ -424,13 +424,13 @@ def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed:
         taken(observer, run)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
-    state, store = State(*fresh, whole.validity.preloaded), MemoryStore()
+    state, store = FederationState(*fresh, whole.validity.preloaded), MemoryStore()
     store.follow(state)
     for commit in observer.commits:
         store.record_commit(state.apply(commit.offset, commit))
         if chance.random() < 0.2:
             store.store(lambda: chance.random() < 0.5)
-            state = store.restored(State(*fresh))
+            state = store.restored(FederationState(*fresh))
             for later in observer.commits[state.next_offset : commit.offset + 1]:
                 store.record_commit(state.apply(later.offset, later))
     assert contents(state) == contents(whole)

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.events.causality import EMPTY, covers, join
+from federation.events.causality import EMPTY_CONTEXT, covers, join
 from federation.events.identifiers import Dot, Origin
 
 A, B = Origin("a", 1), Origin("b", 1)
@@ -11,7 +11,7 @@ A, B = Origin("a", 1), Origin("b", 1)
 dots = st.builds(
     Dot, st.builds(Origin, st.sampled_from("abc"), st.integers(1, 2)), st.integers(1, 9)
 )
-contexts = st.lists(dots, max_size=4).map(lambda ds: join([(EMPTY, d) for d in ds]))
+contexts = st.lists(dots, max_size=4).map(lambda ds: join([(EMPTY_CONTEXT, d) for d in ds]))
 
 
 def test_context_covers_its_numbers_and_all_below() -> None:
@@ -25,7 +25,7 @@ def test_context_says_nothing_of_other_origins_or_incarnations() -> None:
     context = (Dot(A, 3),)
     assert not covers(context, Dot(B, 1))
     assert not covers(context, Dot(Origin("a", 2), 1))
-    assert not covers(EMPTY, Dot(A, 1))
+    assert not covers(EMPTY_CONTEXT, Dot(A, 1))
 
 
 @given(st.lists(st.tuples(contexts, dots), max_size=5))

@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.chain import chain_start, extend, key_id_of, seal, seal_message
+from federation.events.chain import chain_start, compute_key_id, extend_chain, seal, seal_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.keys import Ed25519Verifier
 
@@ -27,26 +27,26 @@ def test_every_stream_has_a_chain_of_its_own(other: StreamId) -> None:
 def test_chain_hashes_what_came_before_and_the_event() -> None:
     start = chain_start(STREAM)
     first = hashlib.sha256(start + b"one").digest()
-    assert extend(start, [b"one", b"two"]) == hashlib.sha256(first + b"two").digest()
+    assert extend_chain(start, [b"one", b"two"]) == hashlib.sha256(first + b"two").digest()
 
 
 def test_chain_may_be_extended_in_parts() -> None:
     start = chain_start(STREAM)
-    assert extend(extend(start, [b"one"]), [b"two", b"three"]) == extend(
+    assert extend_chain(extend_chain(start, [b"one"]), [b"two", b"three"]) == extend_chain(
         start, [b"one", b"two", b"three"]
     )
 
 
 def test_seal_is_good_for_its_stream_number_and_hash_only() -> None:
     signer, verifier = Ed25519Signer.generate(), Ed25519Verifier()
-    chain_hash = extend(chain_start(STREAM), [b"one"])
+    chain_hash = extend_chain(chain_start(STREAM), [b"one"])
     made = seal(signer, STREAM, 1, chain_hash)
 
     def is_good(stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
         message = seal_message(stream, sequence, chain_hash)
         return verifier.verify(signer.public_key, message, made.signature)
 
-    assert (made.key_id, made.sequence) == (key_id_of(signer.public_key), 1)
+    assert (made.key_id, made.sequence) == (compute_key_id(signer.public_key), 1)
     assert is_good(STREAM, 1, chain_hash)
     assert not is_good(STREAM, 2, chain_hash)
     assert not is_good(STREAM, 1, chain_start(STREAM))

@@ -9,8 +9,8 @@ import pytest
 
 from controller.fleet.facts import digest_of, siblings_by_key
 from federation.errors import CorruptStore
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.storage.restoring import restore
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -28,11 +28,13 @@ from tests.simulation.keys import VERIFIER
 from tests.simulation.run import play
 
 
-def fresh_of(controller: MemoryController) -> State:
-    return State(controller.name, controller.state.keys.verifier, controller.root_signer.public_key)
+def fresh_of(controller: MemoryController) -> FederationState:
+    return FederationState(
+        controller.name, controller.state.keys.verifier, controller.root_signer.public_key
+    )
 
 
-def etags(state: State) -> dict[tuple[str, str], str]:
+def etags(state: FederationState) -> dict[tuple[str, str], str]:
     found = {}
     for (domain, _), subjects in state.table.subjects.items():
         for subject in subjects:
@@ -43,7 +45,7 @@ def etags(state: State) -> dict[tuple[str, str], str]:
     return found
 
 
-def check(found: State, expected: State) -> None:
+def check(found: FederationState, expected: FederationState) -> None:
     one, other = contents(found), contents(expected)
     for what, value in other.items():
         assert one[what] == value, what
@@ -58,7 +60,7 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
 def test_checkpoint_and_tail_are_the_whole_log_on_histories_of_faults(seed: int) -> None:
     chance = random.Random(seed)
     for controller in play(seed).controllers:
-        fresh = partial(State, controller.name, VERIFIER, ROOT_KEY.public_key)
+        fresh = partial(FederationState, controller.name, VERIFIER, ROOT_KEY.public_key)
         store, state, expected = MemoryStore(), fresh(), fresh()
         store.follow(state)
         cools = partial(_happens, chance)
@@ -159,7 +161,7 @@ def test_damaged_part_is_told_apart(damage: bytes) -> None:
     root = root_controller()
     store = MemoryStore()
     store.follow(root.state)
-    store.record_commit(Applied(0, streams=set(root.state.streams)))
+    store.record_commit(AppliedCommit(0, streams=set(root.state.streams)))
     store.store()
     [stream] = [name for name in store.parts if name.startswith("stream/")]
     with pytest.raises(CorruptStore):

@@ -3,20 +3,20 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 
 NOW = 1_700_000_000_000
 
 
 def test_stamp_keeps_its_millisecond() -> None:
-    assert wall_ms_of(stamp_of(NOW)) == NOW
-    assert wall_ms_of(stamp_of(NOW) + 65_535) == NOW
+    assert hlc_to_ms(ms_to_hlc(NOW)) == NOW
+    assert hlc_to_ms(ms_to_hlc(NOW) + 65_535) == NOW
 
 
 def test_tick_follows_the_wall_clock() -> None:
     clock = HybridClock()
-    assert clock.tick(NOW) == stamp_of(NOW)
-    assert clock.tick(NOW + 5) == stamp_of(NOW + 5)
+    assert clock.tick(NOW) == ms_to_hlc(NOW)
+    assert clock.tick(NOW + 5) == ms_to_hlc(NOW + 5)
 
 
 @given(st.lists(st.integers(NOW, NOW + MAX_AHEAD_MS), min_size=2, max_size=30))
@@ -31,36 +31,36 @@ def test_a_clock_that_was_ahead_counts_no_more_when_it_is_right(walls: list[int]
     clock = HybridClock()
     for wall in walls:
         clock.tick(wall)
-    assert now <= wall_ms_of(clock.read(now)) <= now + MAX_AHEAD_MS
+    assert now <= hlc_to_ms(clock.read(now)) <= now + MAX_AHEAD_MS
     first, second = clock.tick(now), clock.tick(now)
     assert first < second
-    assert now <= wall_ms_of(first) <= now + MAX_AHEAD_MS
+    assert now <= hlc_to_ms(first) <= now + MAX_AHEAD_MS
 
 
 def test_counter_carries_into_the_milliseconds() -> None:
-    clock = HybridClock(stamp_of(NOW) + 65_535)
-    assert wall_ms_of(clock.tick(NOW)) == NOW + 1
+    clock = HybridClock(ms_to_hlc(NOW) + 65_535)
+    assert hlc_to_ms(clock.tick(NOW)) == NOW + 1
 
 
 def test_event_after_a_seen_one_is_stamped_above_it() -> None:
     clock = HybridClock()
-    clock.observe(stamp_of(NOW + 300), NOW)
-    assert clock.tick(NOW) > stamp_of(NOW + 300)
+    clock.observe(ms_to_hlc(NOW + 300), NOW)
+    assert clock.tick(NOW) > ms_to_hlc(NOW + 300)
 
 
 @given(st.integers(0, 2**63), st.integers(0, 2**40))
 def test_remote_stamp_pushes_the_clock_no_further_than_the_bound(remote: int, wall: int) -> None:
     clock = HybridClock()
     clock.observe(remote, wall)
-    assert clock.last <= stamp_of(wall + MAX_AHEAD_MS)
+    assert clock.last <= ms_to_hlc(wall + MAX_AHEAD_MS)
 
 
 def test_stamp_beyond_honest_skew_is_from_the_future() -> None:
     clock = HybridClock()
-    assert not clock.is_from_future(stamp_of(NOW + MAX_AHEAD_MS), NOW)
-    assert clock.is_from_future(stamp_of(NOW + MAX_AHEAD_MS) + 1, NOW)
+    assert not clock.is_from_future(ms_to_hlc(NOW + MAX_AHEAD_MS), NOW)
+    assert clock.is_from_future(ms_to_hlc(NOW + MAX_AHEAD_MS) + 1, NOW)
 
 
 def test_stamp_from_the_future_is_so_also_for_a_clock_that_was_there() -> None:
-    clock = HybridClock(stamp_of(NOW + 60_000))
-    assert clock.is_from_future(stamp_of(NOW + 59_000), NOW)
+    clock = HybridClock(ms_to_hlc(NOW + 60_000))
+    assert clock.is_from_future(ms_to_hlc(NOW + 59_000), NOW)

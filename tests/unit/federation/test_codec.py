@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from federation.errors import InvalidWrite
 from federation.events.aspects import POLICY
-from federation.events.causality import Context
+from federation.events.causality import CausalContext
 from federation.events.chain import REMOVED
 from federation.events.codec import (
     ASPECTS,
@@ -89,7 +89,7 @@ def test_decoded_write_carries_the_events_fields_and_its_very_bytes() -> None:
         (Dot(STREAM.origin._replace(incarnation=1), 8), Dot(STREAM.origin, 3)),
     ],
 )
-def test_encoded_event_is_decoded_to_what_was_written(context: Context) -> None:
+def test_encoded_event_is_decoded_to_what_was_written(context: CausalContext) -> None:
     body = policy_pb2.PolicySpec(display_name="x" * 300, version="v1")
     moved_from = event_pb2.MovedFrom(domain="edge-b1", dot=dot_to_message(Dot(STREAM.origin, 5)))
     raw = encode_event(

@@ -3,12 +3,12 @@ from __future__ import annotations
 from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin
-from federation.events.merge import Precedence, Weight, conflict_id_of
+from federation.events.merge import Precedence, Weight, compute_conflict_id
 from federation.state.conflicts import (
     MAX_RECORDED_VALUES_BYTES,
     ConflictLedger,
-    DueConflict,
-    conflict_record,
+    UnrecordedConflict,
+    build_conflict_record,
 )
 
 KEY = Key("edge-a1", "policies/p1", POLICY)
@@ -34,7 +34,7 @@ def never_here(_: Key, __: Dot) -> bool:
 
 
 def id_of(*writes: Write) -> str:
-    return conflict_id_of(KEY, tuple(w.dot for w in writes))
+    return compute_conflict_id(KEY, tuple(w.dot for w in writes))
 
 
 def due_ids(ledger: ConflictLedger) -> set[str]:
@@ -121,7 +121,7 @@ def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
     ledger.record_resolution(KEY, write("r", resolves="ab"), (B,), lambda _, dot: dot == A.dot)
     [due] = ledger.records_due()
     assert due.gone == {A.dot}
-    record = conflict_record(due, rank, resolved=True)
+    record = build_conflict_record(due, rank, resolved=True)
     assert [(s.controller, s.winner) for s in record.siblings] == [("b", True), ("a", False)]
 
 
@@ -136,8 +136,8 @@ def test_record_ends_the_waiting_for_values() -> None:
 
 def test_record_lists_all_siblings_winner_first_with_what_each_counts_for() -> None:
     late, early = write("a", stamp=9, raw=b"late"), write("b", stamp=1, raw=b"early")
-    due = DueConflict(KEY, "id", (late.dot, early.dot), {w.dot: w for w in (early, late)})
-    record = conflict_record(due, rank, resolved=False)
+    due = UnrecordedConflict(KEY, "id", (late.dot, early.dot), {w.dot: w for w in (early, late)})
+    record = build_conflict_record(due, rank, resolved=False)
     assert (record.domain, record.subject, record.aspect) == KEY
     assert [(s.controller, s.effective_stamp, s.event) for s in record.siblings] == [
         ("a", 9, b"late"),
@@ -149,6 +149,8 @@ def test_record_lists_all_siblings_winner_first_with_what_each_counts_for() -> N
 def test_values_that_are_too_large_together_leave_the_winners_out_first() -> None:
     large = bytes(MAX_RECORDED_VALUES_BYTES // 2 + 1)
     winner, loser = write("a", stamp=9, raw=large), write("b", stamp=1, raw=large)
-    due = DueConflict(KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)})
-    record = conflict_record(due, rank, resolved=False)
+    due = UnrecordedConflict(
+        KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)}
+    )
+    record = build_conflict_record(due, rank, resolved=False)
     assert [len(s.event) for s in record.siblings] == [0, len(large)]

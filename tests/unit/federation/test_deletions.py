@@ -14,7 +14,7 @@ from federation.events import aspects
 from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from federation.state.deletions import VALUES
+from federation.state.deletions import VALUE_ASPECTS
 from federation.writes.due_records import confirm
 from federation.writes.lost_changes import show_lost_changes
 from federation.writes.transfers import authority_key, transfer
@@ -183,7 +183,7 @@ def test_every_resource_that_can_be_deleted_is_tested() -> None:
         "DeletePayload",
         "DeleteReplica",
     }
-    assert sorted(key.aspect for key in KEYS) == sorted(VALUES)
+    assert sorted(key.aspect for key in KEYS) == sorted(VALUE_ASPECTS)
     for _, values in DELETABLE.values():
         assert len({ASPECTS[name].lane for name in values}) == 1
 

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.errors import KeyNotInForce, WrongState
+from federation.errors import SigningKeyNotActive, WrongState
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, Key, Lane, StreamId
@@ -74,7 +74,7 @@ def forged(
         stream=own_runs(controller)[0].stream,
         first_sequence=at + 1,
         events=[event],
-        seal=seal(signer, stream, at + 1, extend(follows, [event])),
+        seal=seal(signer, stream, at + 1, extend_chain(follows, [event])),
     )
 
 
@@ -174,7 +174,7 @@ def test_what_an_old_key_sealed_above_its_end_is_undone_when_the_end_becomes_kno
         ),
         first_sequence=1,
         events=[event],
-        seal=seal(old, stream, 1, extend(chain_start(stream), [event])),
+        seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
     root.receive("a peer", forgery)
     key = Key("region-a", "nodes/n1", DESIRED_STATE)
@@ -251,13 +251,13 @@ def test_a_controller_with_a_key_that_was_succeeded_writes_nothing(
     old = region.signer
     region.rotate_key()
     region.signer = old
-    with pytest.raises(KeyNotInForce, match="was rotated"):
+    with pytest.raises(SigningKeyNotActive, match="was rotated"):
         region.write_policy("region-a", "v1")
 
 
 def test_a_controller_with_a_key_nobody_granted_writes_nothing(region: MemoryController) -> None:
     region.signer = Ed25519Signer.generate()
-    with pytest.raises(KeyNotInForce, match="grant-key"):
+    with pytest.raises(SigningKeyNotActive, match="grant-key"):
         region.write_policy("region-a", "v1")
 
 

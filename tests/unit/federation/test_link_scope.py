@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.trust.keys import Ed25519Verifier
@@ -19,8 +19,8 @@ PARENTS = {
 }
 
 
-def state_of(own: str) -> State:
-    return State(f"{own}-control", Ed25519Verifier(), bytes(32))
+def state_of(own: str) -> FederationState:
+    return FederationState(f"{own}-control", Ed25519Verifier(), bytes(32))
 
 
 def scope_of(own: str, peer_role: PeerRole, peer: str) -> LinkScope:

@@ -7,7 +7,7 @@ import pytest
 from controller.pki.membership_cipher import MembershipCipher
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import MEMBERSHIP_COPY, REVOCATION
-from federation.events.causality import Context
+from federation.events.causality import CausalContext
 from federation.events.identifiers import Dot, Key, Origin
 from federation.state.retirement import retirement_key
 from federation.writes.membership_copies import BATCH_SIZE, MembershipCopies
@@ -37,7 +37,7 @@ def restore(at: MemoryController, offset: int) -> None:
             at.receive("sibling-control", run)
 
 
-def retire(at: MemoryController, domain: str, seen: Context | None = None) -> None:
+def retire(at: MemoryController, domain: str, seen: CausalContext | None = None) -> None:
     retirement = authority_pb2.Retirement(domain=domain)
     at.submit(
         lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice", context=seen)

@@ -9,19 +9,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
-from federation.events.causality import Context, covers
+from federation.events.causality import CausalContext, covers
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import (
     Precedence,
     Siblings,
-    concurrent_writes,
-    conflict_id_of,
-    context_of,
-    etag_of,
+    compute_conflict_id,
+    compute_etag,
+    conflicting_writes,
+    context_after,
     merge,
-    weight_of,
-    winner_of,
+    pick_winner,
+    write_weight,
 )
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
@@ -34,7 +34,7 @@ A, B, C = (Origin(name, 1) for name in "abc")
 def write(
     origin: Origin,
     sequence: int,
-    context: Context = (),
+    context: CausalContext = (),
     *,
     stamp: int = 0,
     term: Term = (),
@@ -67,7 +67,7 @@ def write(
 
 def rank(_: Key, write: Write) -> Precedence:
     return Precedence(
-        write.term, weight_of(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp
+        write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp
     )
 
 
@@ -92,7 +92,7 @@ def histories(draw: st.DrawFn) -> list[Write]:
         fresh = write(
             origin,
             sequence,
-            context_of(seen),
+            context_after(seen),
             stamp=chance.randrange(4),
             term=(1, chance.randrange(3)),
             unconfirmed=chance.random() < 0.4,
@@ -137,9 +137,9 @@ def test_winner_and_etag_do_not_depend_on_order(
     shuffled = list(history)
     chance.shuffle(shuffled)
     one, other = folded(history), folded(shuffled)
-    first, second = winner_of(KEY, one, rank), winner_of(KEY, other, rank)
+    first, second = pick_winner(KEY, one, rank), pick_winner(KEY, other, rank)
     assert first == second
-    assert etag_of(one, first) == etag_of(other, second)
+    assert compute_etag(one, first) == compute_etag(other, second)
 
 
 def test_write_that_saw_another_supersedes_it_whatever_the_clocks_say() -> None:
@@ -159,26 +159,26 @@ def test_winner_goes_by_term_then_master_then_time_then_origin_then_number() -> 
     early = write(A, 2, stamp=5, term=(1, 2))
     late = write(B, 1, stamp=6, term=(1, 2))
     later_origin = write(C, 1, stamp=6, term=(1, 2))
-    assert winner_of(KEY, (old_term, early), rank) is early
-    assert winner_of(KEY, (late, early), rank) is late
-    assert winner_of(KEY, (later_origin, late), rank) is later_origin
+    assert pick_winner(KEY, (old_term, early), rank) is early
+    assert pick_winner(KEY, (late, early), rank) is late
+    assert pick_winner(KEY, (later_origin, late), rank) is later_origin
     in_its_place = write(C, 2, stamp=99, term=(1, 2), unconfirmed=True)
-    assert winner_of(KEY, (early, in_its_place), rank) is early
-    assert winner_of(KEY, (old_term, in_its_place), rank) is in_its_place
+    assert pick_winner(KEY, (early, in_its_place), rank) is early
+    assert pick_winner(KEY, (old_term, in_its_place), rank) is in_its_place
 
 
 def test_rivals_are_the_siblings_of_a_contested_aspect_winner_first() -> None:
     loser, winner = write(A, 1, stamp=1), write(B, 1, stamp=2)
-    assert concurrent_writes(KEY, (loser, winner), rank) == (winner, loser)
-    assert concurrent_writes(KEY, (winner,), rank) == ()
+    assert conflicting_writes(KEY, (loser, winner), rank) == (winner, loser)
+    assert conflicting_writes(KEY, (winner,), rank) == ()
 
 
 def test_equal_values_are_no_conflict_until_another_one_stands_beside_them() -> None:
     same = policy_pb2.PolicySpec(version="v1")
     one, other = write(A, 1, value=same), write(B, 1, value=same, stamp=1)
-    assert concurrent_writes(KEY, (one, other), rank) == ()
+    assert conflicting_writes(KEY, (one, other), rank) == ()
     third = write(C, 1, stamp=2)
-    assert concurrent_writes(KEY, (one, other, third), rank) == (third, other, one)
+    assert conflicting_writes(KEY, (one, other, third), rank) == (third, other, one)
 
 
 def test_what_was_created_twice_exists_and_is_no_conflict_but_created_and_deleted_is() -> None:
@@ -188,53 +188,53 @@ def test_what_was_created_twice_exists_and_is_no_conflict_but_created_and_delete
         write(origin, 1, value=facts_pb2.Existence(exists=True, time=time))
         for origin, time in zip((A, B), times, strict=True)
     )
-    assert concurrent_writes(key, (one, other), rank) == ()
+    assert conflicting_writes(key, (one, other), rank) == ()
     deleted = write(C, 1, value=facts_pb2.Existence(exists=False, time=times[0]))
-    assert len(concurrent_writes(key, (one, deleted), rank)) == 2
+    assert len(conflicting_writes(key, (one, deleted), rank)) == 2
 
 
 def test_aspect_with_one_writer_is_never_in_conflict() -> None:
-    assert concurrent_writes(OWN_KEY, (write(A, 1), write(B, 1)), rank) == ()
+    assert conflicting_writes(OWN_KEY, (write(A, 1), write(B, 1)), rank) == ()
 
 
 def test_one_request_executed_twice_is_no_conflict() -> None:
     request = ("user:alice", "r1")
     twice = (write(A, 1, request=request, stamp=1), write(B, 1, request=request, stamp=2))
-    assert concurrent_writes(KEY, twice, rank) == ()
+    assert conflicting_writes(KEY, twice, rank) == ()
 
 
 def test_one_request_executed_twice_counts_once_against_another_write() -> None:
     request = ("user:alice", "r1")
     older, newer = write(A, 1, request=request, stamp=1), write(B, 1, request=request, stamp=2)
     other = write(C, 1, stamp=3)
-    assert concurrent_writes(KEY, (older, newer, other), rank) == (other, newer)
+    assert conflicting_writes(KEY, (older, newer, other), rank) == (other, newer)
 
 
 def test_same_request_id_of_two_principals_is_a_conflict() -> None:
     one = write(A, 1, request=("user:alice", "r1"))
     other = write(B, 1, request=("user:bob", "r1"))
-    assert len(concurrent_writes(KEY, (one, other), rank)) == 2
+    assert len(conflicting_writes(KEY, (one, other), rank)) == 2
 
 
 def test_two_requests_under_one_id_are_a_conflict() -> None:
     one = write(A, 1, request=("user:alice", "r1"))._replace(request_digest=b"delete..")
     other = write(B, 1, request=("user:alice", "r1"))._replace(request_digest=b"update..")
-    assert len(concurrent_writes(KEY, (one, other), rank)) == 2
+    assert len(conflicting_writes(KEY, (one, other), rank)) == 2
 
 
 def test_etag_changes_with_the_siblings_and_with_the_winner() -> None:
     one, other = write(A, 1), write(B, 1)
     etags = {
-        etag_of((one,), one),
-        etag_of((one, other), one),
-        etag_of((one, other), other),
+        compute_etag((one,), one),
+        compute_etag((one, other), one),
+        compute_etag((one, other), other),
     }
     assert len(etags) == 3
 
 
 def test_conflict_is_named_by_its_key_and_numbers() -> None:
     dots = (Dot(A, 1), Dot(B, 1))
-    named = conflict_id_of(KEY, dots)
-    assert named == conflict_id_of(KEY, tuple(reversed(dots)))
-    assert named != conflict_id_of(KEY, (Dot(A, 1), Dot(B, 2)))
-    assert named != conflict_id_of(KEY._replace(subject="policies/p2"), dots)
+    named = compute_conflict_id(KEY, dots)
+    assert named == compute_conflict_id(KEY, tuple(reversed(dots)))
+    assert named != compute_conflict_id(KEY, (Dot(A, 1), Dot(B, 2)))
+    assert named != compute_conflict_id(KEY._replace(subject="policies/p2"), dots)

@@ -14,7 +14,7 @@ from controller.fleet.rollouts.runs import Run
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.names import is_declined, is_stranded, lost_in
+from federation.state.names import domains_with_collision, is_declined, is_stranded
 from federation.sync.bundles import BundleChecker, RunStatus, positions
 from federation.sync.child_limits import ChildBudget, Limited
 from federation.sync.link_scope import LinkScope
@@ -89,7 +89,7 @@ def test_the_first_to_arrive_owns_an_id_whatever_the_timestamps_say(
     sync(b, root)
     assert versions(root, "staging") == {"of a-control"}
     assert versions(b, "staging") == {"of b-control"}
-    assert lost_in(b.replayed(), "domains/staging") == ("b",)
+    assert domains_with_collision(b.replayed(), "domains/staging") == ("b",)
     assert not root.state.blocked
 
 
@@ -263,7 +263,7 @@ def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
     sync(a, root)
     assert home_of(root.state, NODE) == Home("b", 1)
     root.submit(lambda p: record_clashes(p, NODE))
-    assert lost_in(root.state, NODE) == ("a",)
+    assert domains_with_collision(root.state, NODE) == ("a",)
     assert not clashes_due(root.state, NODE)
 
 

@@ -4,10 +4,10 @@ import pytest
 
 from federation.errors import NotFound
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
-from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from federation.events.merge import concurrent_writes
+from federation.events.merge import conflicting_writes
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.placement import (
     carry_late_writes,
@@ -149,7 +149,7 @@ def test_a_copy_made_after_the_clock_was_set_back_is_capped_like_its_original(
     for domain in (OLD, NEW):
         key = Key(domain, NODE, DESIRED_STATE)
         (write,) = root.state.siblings(key)
-        assert 0 <= wall_ms_of(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
+        assert 0 <= hlc_to_ms(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
 
 
 def test_every_sibling_is_carried_over_beside_the_others() -> None:
@@ -163,7 +163,7 @@ def test_every_sibling_is_carried_over_beside_the_others() -> None:
 
     assert versions(fleet.root, NEW) == {"v2", "v3"}
     key = Key(NEW, NODE, DESIRED_STATE)
-    rivals = concurrent_writes(key, fleet.root.state.siblings(key), fleet.root.state.rank)
+    rivals = conflicting_writes(key, fleet.root.state.siblings(key), fleet.root.state.rank)
     assert len(rivals) == 2
 
 

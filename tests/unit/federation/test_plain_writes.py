@@ -20,8 +20,8 @@ from federation.events.aspects import (
 )
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Dot, Key, StreamId
-from federation.state.applied import Applied
-from federation.state.state import State
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -81,9 +81,9 @@ class DecoderOfSingleEvents(EventDecoder):
         return [self.decode(stream, n, raw) for n, raw in enumerate(events, run.first_sequence)]
 
 
-class StateWithoutPlainWrites(State):
+class StateWithoutPlainWrites(FederationState):
     def _merge_plain(
-        self, stream: StreamId, writes: Iterable[Write], applied: Applied
+        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
         return iter(writes)
 
@@ -113,7 +113,7 @@ def take_over(proposal: Proposal) -> None:
     proposal.write(ZONE, f"domains/{ZONE}", AUTHORITY, record, principal="user:a")
 
 
-def changes(applied: Applied) -> tuple[Any, ...]:
+def changes(applied: AppliedCommit) -> tuple[Any, ...]:
     return (
         applied.keys,
         applied.audits,
@@ -126,7 +126,7 @@ def changes(applied: Applied) -> tuple[Any, ...]:
 
 def check_both_paths_agree(controller: MemoryController) -> None:
     arguments = (controller.name, Ed25519Verifier(), controller.root_signer.public_key)
-    at_once, one_by_one = State(*arguments), StateWithoutPlainWrites(*arguments)
+    at_once, one_by_one = FederationState(*arguments), StateWithoutPlainWrites(*arguments)
     one_by_one.decoder = DecoderOfSingleEvents()
     for commit in controller.commits:
         changed = at_once.apply(commit.offset, commit)

@@ -12,7 +12,7 @@ import pytest
 from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.placement import carry_late_writes, move_node
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, transfer
@@ -129,9 +129,9 @@ def test_restored_checkpoint_knows_the_same_winner(fleet: Fleet) -> None:
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
     fleet.root.receive_from(fleet.zone)
 
-    def fresh() -> State:
+    def fresh() -> FederationState:
         root = fleet.root
-        return State(root.name, root.state.keys.verifier, root.root_signer.public_key)
+        return FederationState(root.name, root.state.keys.verifier, root.root_signer.public_key)
 
     store, state = MemoryStore(), fresh()
     store.follow(state)

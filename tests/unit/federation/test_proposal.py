@@ -5,9 +5,9 @@ import pytest
 from federation.errors import InvalidWrite
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
-from federation.events.causality import EMPTY
+from federation.events.causality import EMPTY_CONTEXT
 from federation.events.chain import MAX_OWN_RUN_BYTES
-from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
@@ -112,8 +112,8 @@ def test_write_over_siblings_lists_what_it_resolves(
 def test_moved_event_keeps_its_stamp_and_stands_beside_what_its_context_does_not_name(
     region: MemoryController,
 ) -> None:
-    first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY)
-    second = region.write_policy("region-a", "v2", stamp=6, context=EMPTY)
+    first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY_CONTEXT)
+    second = region.write_policy("region-a", "v2", stamp=6, context=EMPTY_CONTEXT)
     assert (first.stamp, second.stamp) == (5, 6)
     assert set(region.state.siblings(POLICY)) == {first, second}
     assert second.resolves == ()
@@ -122,7 +122,7 @@ def test_moved_event_keeps_its_stamp_and_stands_beside_what_its_context_does_not
 def test_overlay_shows_siblings_that_moved_events_make(region: MemoryController) -> None:
     proposal = proposal_of(region)
     for version in ("v1", "v2"):
-        proposal.write(*POLICY, policy(version), principal="user:a", context=EMPTY)
+        proposal.write(*POLICY, policy(version), principal="user:a", context=EMPTY_CONTEXT)
     assert len(proposal.siblings(POLICY)) == 2
 
 
@@ -287,8 +287,8 @@ def test_stamps_from_the_future_are_admitted_by_a_controller_above(
     record = winner.body()
     assert key.domain == "region-a"
     assert (record.controller, record.first_sequence, record.last_sequence) == (region.name, 2, 2)
-    assert record.received_stamp <= stamp_of(root.now_ms + MAX_AHEAD_MS)
-    assert root.clock.last <= stamp_of(root.now_ms + MAX_AHEAD_MS)
+    assert record.received_stamp <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
+    assert root.clock.last <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
 
 
 def test_timestamps_follow_the_linked_parents_clock_so_that_none_needs_a_cap(
@@ -351,7 +351,7 @@ def test_a_write_made_after_the_clock_was_set_right_is_stamped_right_also_after_
     region.now_ms -= DAY_MS
     region.clock = HybridClock(region.replayed().clock)
     after = region.write_policy("region-a", "right")
-    assert wall_ms_of(after.stamp) <= region.now_ms + MAX_AHEAD_MS
+    assert hlc_to_ms(after.stamp) <= region.now_ms + MAX_AHEAD_MS
 
 
 def test_a_clock_that_is_behind_for_a_while_takes_nothing_from_what_was_written_before(

@@ -6,7 +6,7 @@ import pytest
 
 from federation.errors import InvalidWrite
 from federation.events import aspects
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import MAX_RUN_BYTES, Receipt
@@ -54,7 +54,7 @@ def sealed(
         },
         first_sequence=first,
         events=events,
-        seal=seal(controller.signer, stream, first + len(events) - 1, extend(start, events)),
+        seal=seal(controller.signer, stream, first + len(events) - 1, extend_chain(start, events)),
     )
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.state.requests import RememberedRequests, RequestOutcome, request_digest
+from federation.state.requests import IdempotencyCache, RequestOutcome, request_digest
 from souverix.v1 import node_pb2
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
@@ -12,14 +12,14 @@ DIGEST = b"8 bytes."
 METHOD = "/souverix.v1.NodeService/UpdateNode"
 
 
-def note(requests: RememberedRequests, request_id: str, sequence: int) -> None:
+def note(requests: IdempotencyCache, request_id: str, sequence: int) -> None:
     head = (STREAM.origin, sequence, 1, "nodes/n1", NODE_SPEC, (), (1,))
     write = Write(*head, request_id, USER, False, (), b"", DIGEST)
     requests.note(STREAM, write, sequence + 10)
 
 
 def test_request_is_remembered_with_what_it_wrote_first() -> None:
-    requests = RememberedRequests()
+    requests = IdempotencyCache()
     note(requests, "r1", 1)
     note(requests, "r1", 2)
     assert requests.get((USER, "r1")) == RequestOutcome(
@@ -30,14 +30,14 @@ def test_request_is_remembered_with_what_it_wrote_first() -> None:
 
 
 def test_requests_of_others_are_other_requests() -> None:
-    requests = RememberedRequests()
+    requests = IdempotencyCache()
     note(requests, "r1", 1)
     assert requests.get(("user:b", "r1")) is None
     assert (USER, "r2") not in requests
 
 
 def test_beyond_the_bound_the_oldest_are_forgotten() -> None:
-    requests = RememberedRequests(bound=2)
+    requests = IdempotencyCache(bound=2)
     for number in range(1, 5):
         note(requests, f"r{number}", number)
     assert len(requests) == 2

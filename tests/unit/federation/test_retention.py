@@ -10,8 +10,8 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.chain import REMOVED
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.state.state import State
-from federation.storage.retention import Superseded, may_shorten, shorten
+from federation.state.state import FederationState
+from federation.storage.retention import SupersededEventFinder, can_compact, compact_commits
 from federation.sync.fork_search import PeerPosition, holds
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2
@@ -36,13 +36,13 @@ def report(controller: MemoryController, version: str, node: str = "n1") -> Writ
 def keep_days(controller: MemoryController, days: int) -> int:
     """Removes what was replaced more than some days ago. Returns how many events that were."""
     cutoff_ms = controller.now_ms - days * DAY_MS
-    superseded = Superseded(
-        partial(may_shorten, controller.state, controller.identity.domain),
+    superseded = SupersededEventFinder(
+        partial(can_compact, controller.state, controller.identity.domain),
         lambda stream, event, aspect, time_ms: time_ms < cutoff_ms,
     )
     for commit in reversed(controller.commits):
         superseded.scan(commit)
-    controller.commits = shorten(controller.commits, superseded.events)
+    controller.commits = compact_commits(controller.commits, superseded.events)
     return sum(map(len, superseded.events.values()))
 
 
@@ -57,7 +57,7 @@ def versions_in(controller: MemoryController) -> list[str]:
     return [app_state(e.actual_state).version for e in events if e.HasField("actual_state")]
 
 
-def view(state: State) -> dict[Key, tuple[bytes, ...]]:
+def view(state: FederationState) -> dict[Key, tuple[bytes, ...]]:
     return {key: tuple(write.raw for write in held) for key, held in state.table.items()}
 
 

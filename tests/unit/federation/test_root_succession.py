@@ -16,16 +16,16 @@ from federation.rules.root_succession import (
     ENDORSEMENT_TAG,
     MAX_SUCCESSIONS,
     ROOT_UNKNOWN,
-    Difference,
+    InvalidRootChain,
     RejectionReason,
     RootChain,
-    RootChainRefused,
+    RootChainMismatch,
     check_chain,
     genesis_hash,
-    roots_of,
-    succeed,
+    root_keys_in_chain,
+    sign_succession,
 )
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
@@ -51,7 +51,7 @@ def chain_of(
 ) -> list[signing_key_pb2.RootSuccession]:
     chain: list[signing_key_pb2.RootSuccession] = []
     for old, new in pairwise(roots):
-        chain.append(succeed(chain, genesis_hash(genesis), old, new))
+        chain.append(sign_succession(chain, genesis_hash(genesis), old, new))
     return chain
 
 
@@ -67,7 +67,7 @@ def changed(
 
 
 def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
-    with pytest.raises(RootChainRefused) as refused:
+    with pytest.raises(InvalidRootChain) as refused:
         check_chain(VERIFIER, chain)
     return refused.value.rejection
 
@@ -78,7 +78,7 @@ def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
 def test_a_chain_of_roots_that_signed_one_after_the_other_is_good() -> None:
     chain = chain_of(R0, R1, R2, R3)
     check_chain(VERIFIER, chain)
-    assert roots_of(chain) == [r.public_key for r in (R0, R1, R2, R3)]
+    assert root_keys_in_chain(chain) == [r.public_key for r in (R0, R1, R2, R3)]
     check_chain(VERIFIER, [])
 
 
@@ -137,19 +137,19 @@ def test_gaps_repeats_and_another_order_are_refused() -> None:
 
 def test_a_second_successor_of_a_root_is_refused() -> None:
     one, two = chain_of(R0, R1, R2)
-    rival = succeed([one, two], NAMED, R0, R3)
+    rival = sign_succession([one, two], NAMED, R0, R3)
     assert refusal([one, two, rival]) is RejectionReason.FORKED
 
 
 def test_a_root_does_not_return() -> None:
     there = chain_of(R0, R1)
-    assert refusal([*there, succeed(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
-    assert refusal([succeed([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
+    assert refusal([*there, sign_succession(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
+    assert refusal([sign_succession([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
 
 
 def test_all_successions_stand_for_one_genesis() -> None:
     there = chain_of(R0, R1)
-    last = succeed(there, genesis_hash(OTHER_GENESIS), R1, R2)
+    last = sign_succession(there, genesis_hash(OTHER_GENESIS), R1, R2)
     assert refusal([*there, last]) is RejectionReason.OTHER_GENESIS
 
 
@@ -158,10 +158,10 @@ def test_a_chain_has_a_longest_length() -> None:
     old = R0
     for _ in range(MAX_SUCCESSIONS):
         new = Ed25519Signer.generate()
-        chain.append(succeed(chain, NAMED, old, new))
+        chain.append(sign_succession(chain, NAMED, old, new))
         old = new
     check_chain(VERIFIER, chain)
-    one_more = succeed(chain, NAMED, old, R1)
+    one_more = sign_succession(chain, NAMED, old, R1)
     assert refusal([*chain, one_more]) is RejectionReason.TOO_MANY
     roots = RootChain(VERIFIER, R0.public_key, chain)
     assert roots.rejection_reason(one_more) is RejectionReason.TOO_MANY
@@ -179,7 +179,7 @@ def test_no_change_of_any_bit_says_something_else() -> None:
         try:
             chain = signing_key_pb2.RootChain.FromString(bytes(bits)).successions
             check_chain(VERIFIER, chain)
-        except (DecodeError, RootChainRefused):
+        except (DecodeError, InvalidRootChain):
             continue
         said = [statement(each) for each in chain]
         assert said == expected[: len(said)]
@@ -211,7 +211,7 @@ def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
 
 
 def test_a_chain_in_which_the_given_root_is_not_is_refused() -> None:
-    with pytest.raises(RootChainRefused) as refused:
+    with pytest.raises(InvalidRootChain) as refused:
         RootChain(VERIFIER, R3.public_key, chain_of(R0, R1))
     assert refused.value.rejection is RejectionReason.FOREIGN
 
@@ -234,8 +234,8 @@ def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
     assert roots.take(one) is None
     assert roots.successions == (one,)
     assert roots.current == R1.public_key
-    assert roots.take(succeed([], NAMED, R0, R3)) is RejectionReason.FORKED
-    assert roots.take(succeed([one], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.take(sign_succession([], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.take(sign_succession([one], NAMED, R0, R3)) is RejectionReason.FORKED
     assert roots.take(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
     assert roots.take(two) is None
     assert roots.current == R2.public_key
@@ -257,32 +257,32 @@ def test_how_anothers_chain_stands_to_this_one() -> None:
     alone.adopt(GENESIS)
     assert alone.difference([]) is None
     assert alone.difference(whole) is None
-    assert alone.difference(chain_of(R1, R2)) is Difference.FOREIGN
-    assert alone.difference(chain_of(R0, R1, genesis=OTHER_GENESIS)) is Difference.FOREIGN
-    assert alone.difference(chain_of(R3, R0)) is Difference.FORKED
+    assert alone.difference(chain_of(R1, R2)) is RootChainMismatch.FOREIGN
+    assert alone.difference(chain_of(R0, R1, genesis=OTHER_GENESIS)) is RootChainMismatch.FOREIGN
+    assert alone.difference(chain_of(R3, R0)) is RootChainMismatch.FORKED
     told = RootChain(VERIFIER, R1.public_key, whole)
     assert told.difference(whole) is None
     assert told.difference(whole[:1]) is None, "the other has not heard of all"
-    assert told.difference([*whole, succeed(whole, NAMED, R2, R3)]) is None
-    assert told.difference(chain_of(R0, R1, R3)) is Difference.FORKED
-    assert told.difference(fork) is Difference.FOREIGN
+    assert told.difference([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
+    assert told.difference(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
+    assert told.difference(fork) is RootChainMismatch.FOREIGN
     unaudited = RootChain(VERIFIER, R1.public_key)
-    assert unaudited.difference(whole) is Difference.NEEDED_HERE
-    assert unaudited.difference(fork) is Difference.FOREIGN
+    assert unaudited.difference(whole) is RootChainMismatch.NEEDED_HERE
+    assert unaudited.difference(fork) is RootChainMismatch.FOREIGN
 
 
 # As facts.
 
 
-def fresh(root: MemoryController) -> State:
-    return State(root.name, VERIFIER, root.root_signer.public_key)
+def fresh(root: MemoryController) -> FederationState:
+    return FederationState(root.name, VERIFIER, root.root_signer.public_key)
 
 
 def successor(
     root: MemoryController, old: Ed25519Signer, new: Ed25519Signer
 ) -> signing_key_pb2.RootSuccession:
     roots = root.state.keys.roots
-    return succeed(roots.successions, roots.genesis_hash, old, new)
+    return sign_succession(roots.successions, roots.genesis_hash, old, new)
 
 
 def test_a_succession_reaches_everyone_as_a_fact() -> None:
@@ -341,10 +341,12 @@ def test_what_a_hostile_root_controller_states_is_held_without_effect(
     bad = {
         RejectionReason.MALFORMED: changed(good, genesis_hash=b""),
         RejectionReason.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
-        RejectionReason.OUT_OF_ORDER: succeed([good], named, new, rival),
-        RejectionReason.FORKED: succeed([], named, root.root_signer, rival),
-        RejectionReason.ROOT_RETURNS: succeed([], named, root.root_signer, root.root_signer),
-        RejectionReason.OTHER_GENESIS: succeed([], NAMED, root.root_signer, new),
+        RejectionReason.OUT_OF_ORDER: sign_succession([good], named, new, rival),
+        RejectionReason.FORKED: sign_succession([], named, root.root_signer, rival),
+        RejectionReason.ROOT_RETURNS: sign_succession(
+            [], named, root.root_signer, root.root_signer
+        ),
+        RejectionReason.OTHER_GENESIS: sign_succession([], NAMED, root.root_signer, new),
         RejectionReason.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
     }[wrong]
     if wrong is RejectionReason.FORKED:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from federation.events.aspects import POLICY
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -83,7 +83,7 @@ def test_bytes_that_are_no_event_are_found(
         stream=run.stream,
         first_sequence=1,
         events=events,
-        seal=seal(region.signer, stream, 1, extend(chain_start(stream), events)),
+        seal=seal(region.signer, stream, 1, extend_chain(chain_start(stream), events)),
     )
     findings = found(root, run)
     assert findings.is_seal_valid

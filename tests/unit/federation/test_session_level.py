@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from federation.sync.phases import Phase
 from federation.sync.settings import HEARTBEAT_MS
 from souverix.internal.v1 import sync_pb2
@@ -74,7 +74,7 @@ def test_a_peers_clock_that_was_set_back_shows_at_once(root: MemoryController) -
     true_ms, region.now_ms = region.now_ms, region.now_ms + 86_400_000
     _, above = connected(region, root)
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms + 86_400_000
-    heartbeat = sync_pb2.Heartbeat(clock=stamp_of(true_ms), pong_ms=root.now_ms)
+    heartbeat = sync_pb2.Heartbeat(clock=ms_to_hlc(true_ms), pong_ms=root.now_ms)
     above.take(sync_pb2.Frame(heartbeat=heartbeat))
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms
 

@@ -7,11 +7,11 @@ import pytest
 from federation.errors import CorruptLog
 from federation.events import aspects
 from federation.events.aspects import AUTHORITY, NODE_SPEC
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -45,7 +45,7 @@ def receive(proposal: Proposal, run: event_pb2.Run) -> Receipt:
     return proposal.receive("a peer", run)
 
 
-def facts(state: State) -> object:
+def facts(state: FederationState) -> object:
     return (
         dict(state.table.items()),
         state.streams.keys(),
@@ -111,7 +111,7 @@ def test_peers_stamp_does_not_move_the_clock_that_the_next_writer_goes_on_from(
     root.receive_from(region)
 
     assert root.state.winner(POLICY) is not None
-    assert root.state.clock < stamp_of(START_MS + 1_000)
+    assert root.state.clock < ms_to_hlc(START_MS + 1_000)
     assert root.replayed().clock == root.state.clock
 
 
@@ -321,7 +321,7 @@ def test_admission_decides_anew_who_wins(root: MemoryController, region: MemoryC
     zone.receive_from(region)
 
     effective = [region.state.effective_stamp(key, w) for w in region.state.siblings(key)]
-    assert max(effective) < stamp_of(START_MS + 200_000)
+    assert max(effective) < ms_to_hlc(START_MS + 200_000)
     assert {w.dot for w in region.state.siblings(key)} == {w.dot for w in zone.state.siblings(key)}
     for write in region.state.siblings(key):
         assert region.state.rank(key, write) == zone.state.rank(key, write)

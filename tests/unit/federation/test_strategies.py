@@ -8,7 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.conflicts import conflict_values, win_reason_of
+from federation.state.conflicts import conflict_values, recorded_win_reason
 from federation.writes.placement import carry_late_writes, move_node
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
@@ -71,7 +71,7 @@ class Fleet:
         for state in (*(each.state for each in self.all), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
-            reason = win_reason_of(conflict_values(key, state.siblings(key), state.rank))
+            reason = recorded_win_reason(conflict_values(key, state.siblings(key), state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
             found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
@@ -185,5 +185,5 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
 def test_a_record_without_a_strategy_says_why_its_winner_won() -> None:
     master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
     in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
-    assert win_reason_of([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
-    assert not win_reason_of([master, facts_pb2.RecordedValue(controller="replaced")])
+    assert recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
+    assert not recorded_win_reason([master, facts_pb2.RecordedValue(controller="replaced")])

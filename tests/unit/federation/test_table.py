@@ -8,8 +8,8 @@ from federation.errors import CorruptStore
 from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Origin
-from federation.state.scan import Scan
-from federation.state.table import Aspects, Table
+from federation.state.scan import StateScan
+from federation.state.table import Aspects, SubjectTable
 from tests.federation_fixture import MemoryController, root_controller
 
 ZONE = "edge-a1"
@@ -45,22 +45,22 @@ def shelf() -> Shelf:
 
 
 @pytest.fixture
-def table(shelf: Shelf) -> Table:
-    table = Table()
+def table(shelf: Shelf) -> SubjectTable:
+    table = SubjectTable()
     table.attach(shelf)
     return table
 
 
-def put(table: Table, *writes: Write) -> None:
+def put(table: SubjectTable, *writes: Write) -> None:
     for each in writes:
         table.aspects_to_change(ZONE, each.subject)[each.aspect] = (each,)
 
 
-def store(table: Table, shelf: Shelf) -> None:
+def store(table: SubjectTable, shelf: Shelf) -> None:
     shelf.held[ZONE, NODE] = dict(table.peek(ZONE, NODE))
 
 
-def test_key_that_was_never_written_has_no_siblings(table: Table) -> None:
+def test_key_that_was_never_written_has_no_siblings(table: SubjectTable) -> None:
     assert table.siblings(SPEC) == ()
     put(table, write(1, LIFECYCLE))
     assert table.siblings(SPEC) == ()
@@ -68,7 +68,7 @@ def test_key_that_was_never_written_has_no_siblings(table: Table) -> None:
 
 
 def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
-    table: Table, shelf: Shelf
+    table: SubjectTable, shelf: Shelf
 ) -> None:
     put(table, write(1), write(2, LIFECYCLE))
     store(table, shelf)
@@ -82,7 +82,7 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     assert shelf.loads == 1
 
 
-def test_write_to_a_cold_subject_meets_what_was_there(table: Table, shelf: Shelf) -> None:
+def test_write_to_a_cold_subject_meets_what_was_there(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
     table.cool(ZONE, NODE)
@@ -90,7 +90,7 @@ def test_write_to_a_cold_subject_meets_what_was_there(table: Table, shelf: Shelf
     assert list(table.subjects[ZONE, "nodes"]) == [NODE]
 
 
-def test_glances_and_scans_leave_a_cold_subject_cold(table: Table, shelf: Shelf) -> None:
+def test_glances_and_scans_leave_a_cold_subject_cold(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
     table.cool(ZONE, NODE)
@@ -99,7 +99,7 @@ def test_glances_and_scans_leave_a_cold_subject_cold(table: Table, shelf: Shelf)
     assert shelf.loads == 0
 
 
-def test_contested_subject_stays_hot(table: Table, shelf: Shelf) -> None:
+def test_contested_subject_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
     table.aspects_to_change(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
     store(table, shelf)
     assert not table.cool(ZONE, NODE)
@@ -107,21 +107,21 @@ def test_contested_subject_stays_hot(table: Table, shelf: Shelf) -> None:
     assert shelf.loads == 0
 
 
-def test_subject_that_was_never_met_cannot_be_cooled(table: Table) -> None:
+def test_subject_that_was_never_met_cannot_be_cooled(table: SubjectTable) -> None:
     assert not table.cool(ZONE, NODE)
     put(table, write(1))
     assert not table.cool("region-a", NODE)
 
 
 def test_without_a_store_a_cooled_subject_is_reported_as_lost() -> None:
-    table = Table()
+    table = SubjectTable()
     table.put_cold(ZONE, NODE)
     with pytest.raises(CorruptStore, match="nodes/n1 of edge-a1 was evicted"):
         table.siblings(SPEC)
 
 
 def test_subjects_taken_in_by_name_are_indexed_like_written_ones(
-    table: Table, shelf: Shelf
+    table: SubjectTable, shelf: Shelf
 ) -> None:
     table.put_cold(ZONE, NODE)
     table.put_cold(ZONE, NODE)
@@ -137,7 +137,7 @@ def test_subjects_taken_in_by_name_are_indexed_like_written_ones(
     assert table.siblings(SPEC) == (write(3),)
 
 
-def test_subjects_of_equal_domains_share_their_tuple(table: Table) -> None:
+def test_subjects_of_equal_domains_share_their_tuple(table: SubjectTable) -> None:
     for number in range(3):
         for domain in ("region-a", ZONE):
             table.put_cold(domain, f"nodes/n{number}")
@@ -154,7 +154,7 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
     shelf.held["global", "policies/p1"] = dict(root.state.table.peek("global", "policies/p1"))
     assert root.state.table.cool("global", "policies/p1")
 
-    scan = Scan(root.state)
+    scan = StateScan(root.state)
     for _ in range(2):
         winner = scan.winner(key)
         assert winner is not None
@@ -165,6 +165,6 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
     assert hot is not None
     assert hot.body().version == "v2"
     assert (shelf.loads, shelf.glances) == (0, 1)
-    ahead = Scan(root.state, ["policies/p1", "policies/p2", "policies/unknown"])
+    ahead = StateScan(root.state, ["policies/p1", "policies/p2", "policies/unknown"])
     assert ahead.winner(key) == scan.winner(key)
     assert (shelf.loads, shelf.glances) == (0, 2)

@@ -16,10 +16,10 @@ import zstandard
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from controller.sync.bundle.peers import AUDITING
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from federation.writes.stream_revocation import position_now, streams_below
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused, Reason
@@ -199,11 +199,11 @@ def test_an_export_with_a_chain_that_the_root_did_not_sign_is_refused(tree: Tree
     new, thief = Ed25519Signer.generate(), Ed25519Signer.generate()
     tree.root.rotate_root(new)
     named = tree.root.state.keys.roots.genesis_hash
-    forged = succeed([], named, thief, new)
+    forged = sign_succession([], named, thief, new)
     forged.old_public_key = tree.root_key
     for chain in ([forged], [*tree.root.state.keys.roots.successions, forged]):
         assert tree.refusal(tree.export(chain=chain)) is Reason.ROOT_CHAIN_INVALID
-    of_the_thief = succeed([], named, thief, Ed25519Signer.generate())
+    of_the_thief = sign_succession([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
         assert tree.refusal(tree.export(chain=[of_the_thief]), key) is Reason.ROOT_UNKNOWN
 
@@ -212,7 +212,7 @@ def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
     """Whoever has the old root's key, and exports, cannot have another successor believed beside the stated one."""
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
-    fork = succeed([], named, tree.root.root_signer, Ed25519Signer.generate())
+    fork = sign_succession([], named, tree.root.root_signer, Ed25519Signer.generate())
     fault = tree.verified(tree.export(chain=[fork])).first_fault
     assert fault is not None
     assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_SUCCESSION_FORKED")
@@ -267,7 +267,7 @@ def test_one_that_serves_another_domain_cannot_sign_for_it(tree: Tree) -> None:
 def resealed(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:
     """A first run with a chain hash that fits, and a seal by a key of choice."""
     stream = stream_from_message(run.stream)
-    chain_hash = extend(chain_start(stream), run.events)
+    chain_hash = extend_chain(chain_start(stream), run.events)
     sealed = event_pb2.Run(stream=run.stream, first_sequence=1, events=run.events)
     sealed.seal.CopyFrom(seal(by, stream, len(run.events), chain_hash))
     return sealed

@@ -12,7 +12,7 @@ import zstandard
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import MAX_SUCCESSIONS, succeed
+from federation.rules.root_succession import MAX_SUCCESSIONS, sign_succession
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import (
     HEADER_BYTES,
@@ -90,8 +90,8 @@ def test_a_chain_of_roots_that_is_none_is_refused_though_the_manifest_is_signed(
 ) -> None:
     manifest = manifest_of(data)
     roots = [Ed25519Signer.generate() for _ in range(3)]
-    chain = [succeed([], bytes(32), roots[0], roots[1])]
-    chain.append(succeed(chain, bytes(32), roots[1], roots[2]))
+    chain = [sign_succession([], bytes(32), roots[0], roots[1])]
+    chain.append(sign_succession(chain, bytes(32), roots[1], roots[2]))
     manifest.root_chain.extend(chain)
     assert export.read(export.signed_again(data, manifest)) == export.runs
     cut = bundle_pb2.Manifest.FromString(manifest.SerializeToString())

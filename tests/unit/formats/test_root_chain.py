@@ -9,7 +9,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from federation.rules.root_succession import MAX_SUCCESSIONS, genesis_hash, roots_of, succeed
+from federation.rules.root_succession import (
+    MAX_SUCCESSIONS,
+    genesis_hash,
+    root_keys_in_chain,
+    sign_succession,
+)
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
@@ -34,7 +39,7 @@ def test_a_chain_grows_root_by_root_and_is_read_back() -> None:
     twice = extend_chain(once.successions, GENESIS, SECOND, THIRD)
     again = read_chain(twice.SerializeToString())
     assert again == twice
-    assert roots_of(again.successions) == [raw(FIRST), raw(SECOND), raw(THIRD)]
+    assert root_keys_in_chain(again.successions) == [raw(FIRST), raw(SECOND), raw(THIRD)]
     assert again.successions[1].genesis_hash == genesis_hash(GENESIS)
 
 
@@ -42,7 +47,7 @@ def test_the_longest_chain_fits_its_file() -> None:
     keys = [FIRST, *(Ed25519PrivateKey.generate() for _ in range(MAX_SUCCESSIONS))]
     before: list[signing_key_pb2.RootSuccession] = []
     for old, new in itertools.pairwise(map(Ed25519Signer, keys[:-1])):
-        before.append(succeed(before, genesis_hash(GENESIS), old, new))
+        before.append(sign_succession(before, genesis_hash(GENESIS), old, new))
     chain = extend_chain(before, GENESIS, *keys[-2:])
     assert len(chain.SerializeToString()) <= MAX_CHAIN_BYTES
     with pytest.raises(RootFileRefused, match="ROOT_SUCCESSION_TOO_MANY"):

@@ -20,7 +20,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_in, history_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.versions import is_downgrade
 
 #: Maximum length of a zone patch's ID, leaving space for a numeric suffix within 63 characters.
@@ -60,7 +60,7 @@ class Fix(NamedTuple):
 class FixCommands:
     """Chooses commands for the users of the controller of the domain `home`. Caches reads, so use one per pass."""
 
-    def __init__(self, state: State, supply_policy: AdmissionPolicy, home: str) -> None:
+    def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home: str) -> None:
         self._state, self._supply_policy, self._home = state, supply_policy, home
         self._along = functools.cache(functools.partial(policies_on_path, state))
         self._effective = functools.cache(self._effective_state)

@@ -19,7 +19,7 @@ from controller.features.advisories.fixes.selection import Affected, needs_atten
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import content_for, name_of, platform_of
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
 from souverix.versions import is_downgrade
 
@@ -50,7 +50,12 @@ class Offers:
     """
 
     def __init__(
-        self, state: State, home: str, find: Find, id_of: Callable[[int], str], now_ms: int
+        self,
+        state: FederationState,
+        home: str,
+        find: Find,
+        id_of: Callable[[int], str],
+        now_ms: int,
     ) -> None:
         self._state, self._find, self._id_of = state, find, id_of
         self._platform = functools.cache(self._platform_of)

@@ -23,7 +23,7 @@ from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
 from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, plan_pb2
 
 #: Most vulnerabilities that a list or a refusal names, and most reasons in a plan. People do not read more.
@@ -86,7 +86,7 @@ def _family_of(ecosystem: str) -> str:
 Find = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
 
 
-async def why_above_limit(state: State, release: ReviewedRelease, find: Find) -> str:
+async def why_above_limit(state: FederationState, release: ReviewedRelease, find: Find) -> str:
     """Returns which severity limit along its domain's path a release exceeds, for people; empty if none.
 
     What is suppressed in the domain of a limit counts. So a zone cannot lift the limit of a domain above.
@@ -109,7 +109,9 @@ async def why_above_limit(state: State, release: ReviewedRelease, find: Find) ->
 class Reviewer:
     """The `ReleaseReview` of one replica."""
 
-    def __init__(self, state: State, matches: LiveMatches, distribution: Distribution) -> None:
+    def __init__(
+        self, state: FederationState, matches: LiveMatches, distribution: Distribution
+    ) -> None:
         self._state, self._matches, self._distribution = state, matches, distribution
         #: Until when no review waits for a link, in monotonic seconds.
         self._slow_until_s = 0.0

@@ -13,7 +13,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from souverix.v1 import vex_pb2
 
 DOCUMENT: Final = ResourceKind(vex_pb2.VexDocument, "vex-documents", aspects.VEX_DOCUMENT)
@@ -42,7 +42,7 @@ class _Verified(NamedTuple):
 class LiveSuppressions:
     """The suppressions of one replica, leader or standby."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._lock = asyncio.Lock()
         self._declared: tuple[list[_Declared], list[_Declared]] = ([], [])

@@ -14,7 +14,7 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.commands.messages import delivery_record
 from controller.fleet.facts import Facts, authority_in, optional_ms, some_of, state_of
 from federation.events.aspects import DELIVERY
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.formatting import enum_name
@@ -121,7 +121,7 @@ class CommandFailures(Tracker):
             return
         node, delivery = source.removeprefix(f"{command}/"), write.body()
         if delivery.state in SEVERITIES:
-            ended_ms = optional_ms(delivery, "update_time") or wall_ms_of(write.stamp)
+            ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.stamp)
             failures = self._failures.setdefault(command, _Failures(ended_ms, ended_ms))
             failures.add(node, delivery.state)
             failures.first_ms = min(failures.first_ms, ended_ms)

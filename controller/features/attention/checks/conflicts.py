@@ -26,8 +26,8 @@ from federation.events.aspects import (
     PLACEMENT,
     POLICY,
 )
-from federation.events.clock import wall_ms_of
-from federation.events.codec import Write, aspect_named
+from federation.events.clock import hlc_to_ms
+from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Key
 from federation.state.state import Applied, AuditItem
 from souverix.v1 import attention_pb2, audit_pb2
@@ -85,7 +85,7 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         step = f"souverixctl describe domain {key.domain}"
     else:
         message = f"{_writers(writes)} wrote {key.aspect} of {key.subject} concurrently; one value is in force"
-    since_ms, subject = wall_ms_of(recorded[1].stamp), f"conflicts/{conflict_id}"
+    since_ms, subject = hlc_to_ms(recorded[1].stamp), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
     about = key.subject.rpartition("/")[2]
     condition = Condition(
@@ -124,7 +124,7 @@ class OpenConflicts(Tracker):
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
         domain, subject, aspect = source.split("\0")
-        key = Key(domain, subject, aspect_named(aspect))
+        key = Key(domain, subject, aspect_by_name(aspect))
         if key in conflicts_in(self.facts).open_keys:
             self._open_keys.add(key)
         else:
@@ -142,7 +142,7 @@ _SUPERSEDED = SUPERSEDED_WRITE.encode()
 def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckResult:
     """Checks an audit entry in `domain` for a superseded master that went on writing. Only time ends the item."""
     record: audit_pb2.AuditRecord = write.body()
-    since_ms = wall_ms_of(write.stamp)
+    since_ms = hlc_to_ms(write.stamp)
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
     if record.action != SUPERSEDED_WRITE or not controller or context.now_ms >= end_ms:

@@ -25,7 +25,7 @@ from controller.fleet.twin.hops import (
     recorded_link,
 )
 from federation.events import aspects
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2
@@ -190,7 +190,7 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
     write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
     if write is None or not (dropped := write.body()).events:
         return CheckResult()
-    since_ms = wall_ms_of(write.stamp)
+    since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
         return CheckResult()
     named = "; ".join(map(format_dropped_event, dropped.events[:DROPS_NAMED]))

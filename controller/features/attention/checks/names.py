@@ -9,7 +9,7 @@ from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import Facts, authority_in, exists, home_of, is_retired, state_of
 from federation.events import aspects
-from federation.state.names import COLLECTION, clash_key, is_declined, lost_in
+from federation.state.names import COLLECTION, collision_key, domains_with_collision, is_declined
 from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2
@@ -30,7 +30,7 @@ class NameCollisions(Tracker):
         """See `Tracker.touched`."""
         for key in applied.of(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
-            for domain in lost_in(state_of(self.facts), subject):
+            for domain in domains_with_collision(state_of(self.facts), subject):
                 yield f"{domain}/{subject}"
 
     def everything(self) -> Iterator[str]:
@@ -47,7 +47,7 @@ class NameCollisions(Tracker):
 
 def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Checks the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
-    clash: facts_pb2.NameCollision | None = clash_key(domain, subject).read(facts)
+    clash: facts_pb2.NameCollision | None = collision_key(domain, subject).read(facts)
     if clash is None or is_retired(facts, domain):
         return CheckResult()
     if subject.startswith("nodes/"):

@@ -9,7 +9,7 @@ from controller.features.attention.fact_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import exists, is_retired, state_of
 from controller.fleet.rollouts.runs import Run, run_of, runs_in
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 
 ROLLOUT_BLOCKED = AttentionKind(
@@ -24,7 +24,7 @@ ROLLOUT_BLOCKED = AttentionKind(
 class StalledRollouts(Tracker):
     """Finds rollouts that cannot proceed without a user. A source is the name of a policy or job."""
 
-    def touched(self, applied: Applied) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
         for domain, subject, _ in applied.except_nodes():
             run = (

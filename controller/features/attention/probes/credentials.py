@@ -14,9 +14,9 @@ from controller.fleet.attention.signals import (
     ProviderKeysSignal,
 )
 from controller.fleet.revocation.entries import RevokedCaller
-from federation.events.chain import key_id_of
-from federation.state.retirement import retirement_of
-from federation.state.state import State
+from federation.events.chain import compute_key_id
+from federation.state.retirement import find_retirement
+from federation.state.state import FederationState
 from souverix.trust.authority import NOTICE_SHARE
 from souverix.v1 import attention_pb2
 
@@ -115,7 +115,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
     domain that has a successor may still be on their way to it.
     """
     for caller in context.signals.read(RevokedCaller):
-        retirement = retirement_of(context.replica.state, caller.domain)
+        retirement = find_retirement(context.replica.state, caller.domain)
         if retirement is not None and retirement.successor:
             continue
         kind, _, name = caller.principal.partition(":")
@@ -195,7 +195,9 @@ def probe_root(context: ProbeContext) -> Iterator[Condition]:
     return check_root(context.replica.state, context.controller, context.domain, context.now_ms)
 
 
-def check_root(state: State, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
+def check_root(
+    state: FederationState, controller: str, domain: str, now_ms: int
+) -> Iterator[Condition]:
     """Yields a condition if the configured root of signatures has been succeeded by another one."""
     roots = state.keys.roots
     if roots.current != roots.root_key:
@@ -205,7 +207,7 @@ def check_root(state: State, controller: str, domain: str, now_ms: int) -> Itera
             f"controllers/{controller}",
             Severity.MEDIUM,
             now_ms,
-            f"its configuration trusts root {key_id_of(roots.root_key)}, which root {key_id_of(roots.current)} has "
+            f"its configuration trusts root {compute_key_id(roots.root_key)}, which root {compute_key_id(roots.current)} has "
             "followed",
             "souverixctl pki root chain --out root-chain.bin",
         )

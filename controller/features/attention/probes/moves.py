@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from federation.events.identifiers import Lane
-from federation.state.moves import is_past_end
+from federation.state.moves import is_after_cutoff
 from federation.writes.moves import led_moves
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
@@ -68,7 +68,7 @@ def _not_moved(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
         for stream, held in context.replica.state.streams.items()
         if stream.domain == move.source
         and stream.lane is not Lane.AUDIT
-        and is_past_end(move, stream.origin, stream.lane, held.applied)
+        and is_after_cutoff(move, stream.origin, stream.lane, held.applied)
         and (held.index.time_ms_of(held.applied) or 0) > shown_from_ms
     ]
     if late:

@@ -10,7 +10,7 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RetirementNotice
 from controller.pki.authority_files import find_ca_mismatches
-from federation.state.retirement import retirement_of
+from federation.state.retirement import find_retirement
 from souverix.v1 import attention_pb2
 
 CONFIG_MISMATCH = AttentionKind(
@@ -54,7 +54,7 @@ DOMAIN_RETIRED = AttentionKind(
 def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition if the parent has refused this controller as retired, or has passed that fact on."""
     messages = [notice.message for notice in context.signals.read(RetirementNotice)]
-    if (fact := retirement_of(context.replica.state, context.domain)) is not None:
+    if (fact := find_retirement(context.replica.state, context.domain)) is not None:
         messages.append(f"domain {fact.domain} was retired by {fact.principal} ({fact.reason})")
     if messages:
         yield Condition(

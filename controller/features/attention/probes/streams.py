@@ -9,7 +9,7 @@ from controller.features.attention.probe import ProbeContext, probe, rough_exten
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.bounds import STREAM_SEALED
 from federation.state.names import is_stranded
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import attention_pb2
 
 STREAM_QUARANTINED = AttentionKind(
@@ -38,7 +38,7 @@ def probe_streams(context: ProbeContext) -> Iterator[Condition]:
 
 
 def check_streams(
-    state: State, domain: str, limits: AttentionLimits, now_ms: int
+    state: FederationState, domain: str, limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
     """Yields streams that are quarantined, that had runs refused, or that wait for a key or a grant."""
     grace_period_ms = limits.stream_waits_after_s * 1000

@@ -53,7 +53,7 @@ from controller.sync.content.stored_sboms import DeclaredSbom, declared_sbom
 from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.scan import Scan
+from federation.state.scan import StateScan
 from federation.state.state import Applied
 
 _log = logging.getLogger(__name__)
@@ -216,7 +216,7 @@ class LiveSboms:
             may_be(state, domain, subject, HAS_BLOBS) for domain in domains_of(state, subject)
         ):
             return "", None
-        facts = Scan(state)
+        facts = StateScan(state)
         home = home_of(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (

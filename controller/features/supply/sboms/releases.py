@@ -12,7 +12,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 
 #: Results that are cached: those of a thousand domains with sixty releases each.
 CACHE_SIZE: Final = 65_536
@@ -31,7 +31,7 @@ class ReleaseSbom(NamedTuple):
 class ReleaseSboms:
     """The SBOMs by domain and installed content. Tell it of changes with `forget` and `forget_all`."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self._state = state
         self._cache: dict[tuple[str, Installed], ReleaseSbom] = {}
         #: Domains for which a result was given that is not in the cache.

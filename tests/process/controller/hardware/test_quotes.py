@@ -27,7 +27,7 @@ from controller.fleet.attestation.record import (
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.supply.admission_policy import AdmissionPolicy, spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.node.work.attestation import Attestations
@@ -146,7 +146,7 @@ def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
     return Machine(new_tpm(), tmp_path)
 
 
-def released_kernel(state: State, domain: str, kernel: str) -> dict[str, Any]:
+def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[str, Any]:
     """Returns, by aspect, the facts of a verified artifact that states an invented kernel and the boot loaders."""
     digest, *loaders = (f"sha256:{started(each).digest.hex()}" for each in (kernel, *LOADERS))
     spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)

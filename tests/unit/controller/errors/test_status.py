@@ -58,7 +58,7 @@ def retry_ms_of(status: status_pb2.Status) -> int | None:
         (core.RequestIdReused("x"), Code.INVALID_ARGUMENT, "REQUEST_ID_REUSED"),
         (core.WrongState("x"), Code.FAILED_PRECONDITION, "FAILED_PRECONDITION"),
         (core.AuthorityError("x"), Code.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD"),
-        (core.OutOfReach("x"), Code.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE"),
+        (core.DomainOutOfScope("x"), Code.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE"),
         (core.PeerError("x"), Code.INVALID_ARGUMENT, "PEER_PROTOCOL_ERROR"),
         (core.CorruptLog("x"), Code.INTERNAL, "CORRUPT_LOG"),
         (log_errors.LogCorrupt("x"), Code.INTERNAL, "CORRUPT_LOG"),

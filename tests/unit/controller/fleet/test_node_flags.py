@@ -8,7 +8,7 @@ from controller.fleet.commands.targets import resolve
 from controller.fleet.node_flags import HAS_BLOBS, LIVES_HERE, may_be
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
 from souverix.internal.v1 import facts_pb2
@@ -19,7 +19,7 @@ from tests.federation_fixture import ROOT, root_controller
 class Shelf:
     """A store in memory that counts its reads."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FederationState) -> None:
         self.state = state
         self._held: dict[tuple[str, str], bytes] = {}
         self.reads = 0

@@ -11,7 +11,7 @@ from controller.nodelink.handshake import ConnectionRejected, Enrollment
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import GENESIS
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
 from tests.federation_fixture import ROOT, MemoryController, genesis_of
@@ -32,7 +32,7 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
             principal="user:root",
         )
     )
-    state = State("global-control", Ed25519Verifier(), root.public_key)
+    state = FederationState("global-control", Ed25519Verifier(), root.public_key)
     enrollment = Enrollment(True, TokenBucket(10, 10, 0.0), state)
     journal: Any = SimpleNamespace(
         identity=SimpleNamespace(domain=ROOT, controller="global-control"), state=state

@@ -16,7 +16,7 @@ from cryptography import x509
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RECONNECT_INCIDENT
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -183,7 +183,7 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert found.certificate == fingerprint(shown_by(agent))
     seen = found.backlog
     assert (seen.agent_source, seen.run) == (agent.source, agent.run)
-    assert seen.key_id == key_id_of(agent.key.public_key)
+    assert seen.key_id == compute_key_id(agent.key.public_key)
     assert (seen.first_report, seen.reports_staged, seen.chunk) == (1, 0, chunk.number)
     assert seen.chunk_reports == len(chunk.reports)
     assert seen.chunk_digest == hashlib.sha256(b"".join(chunk.reports)).digest()

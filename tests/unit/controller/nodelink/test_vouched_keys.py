@@ -20,7 +20,7 @@ from federation.events.aspects import (
     RECONNECT_INCIDENT,
     REVOCATION,
 )
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
@@ -338,7 +338,7 @@ async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(
         await ScriptedAgent(plain).greet()
         assert pinned(plain).certificate == ""
         [record] = audited(plain, "node.key_pinned")
-        assert record.details == {"key_id": key_id_of(key_of("n1").public_key)}
+        assert record.details == {"key_id": compute_key_id(key_of("n1").public_key)}
     directory.certificates = certificate_tree
     async with directory.served() as served:
         own = served.leaf(Kind.NODE, "n1")
@@ -365,7 +365,7 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
     answer = await ScriptedAgent(served, key=other, shown=own).greet()
     found = await refused(served, answer, "delete agent-key n1")
     assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_KEY
-    assert found.offered_key_id == key_id_of(other.public_key)
+    assert found.offered_key_id == compute_key_id(other.public_key)
     assert found.certificate == fingerprint(own.leaf)
     assert "vouches for the one offered" in found.evidence
     assert pinned(served).public_key == key_of("n1").public_key

@@ -11,7 +11,7 @@ import pytest
 from controller.config.sections import ConfigError, TrustSection
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
@@ -24,7 +24,7 @@ def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:
 
 def test_a_chain_is_read_for_any_of_its_roots(tmp_path: Path) -> None:
     old, new, other = (Ed25519Signer.generate() for _ in range(3))
-    chain = signing_key_pb2.RootChain(successions=[succeed([], bytes(32), old, new)])
+    chain = signing_key_pb2.RootChain(successions=[sign_succession([], bytes(32), old, new)])
     path = tmp_path / "root-chain.bin"
     path.write_bytes(chain.SerializeToString())
     for root in (old, new):
@@ -88,7 +88,7 @@ async def test_a_chain_that_forks_from_the_log_is_a_fault_of_the_configuration(
         top = await federation.start_root()
         await federation.rotate_root(top, Ed25519Signer.generate())
         named = top.state.keys.roots.genesis_hash
-        fork = succeed([], named, federation.root, Ed25519Signer.generate())
+        fork = sign_succession([], named, federation.root, Ed25519Signer.generate())
         await top.stop()
         give(top, federation.root, chain_file(tmp_path, [fork]))
         with pytest.raises(ConfigError, match="names other roots than the log"):

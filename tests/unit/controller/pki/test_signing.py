@@ -5,14 +5,14 @@ from pathlib import Path
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import new_tls_key, to_pem
 
 
 def test_key_id_is_a_digest_of_the_public_key() -> None:
     signer = Ed25519Signer.generate()
-    assert signer.key_id == key_id_of(signer.public_key)
+    assert signer.key_id == compute_key_id(signer.public_key)
     assert len(signer.key_id) == 16
 
 

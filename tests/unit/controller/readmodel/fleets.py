@@ -30,7 +30,7 @@ from federation.events.aspects import (
     PLACEMENT,
 )
 from federation.events.identifiers import Aspect
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,
@@ -73,7 +73,7 @@ class RandomFleet:
         self._late_placements: dict[str, facts_pb2.Placement] = {}
 
     @property
-    def state(self) -> State:
+    def state(self) -> FederationState:
         return self.controller.state
 
     def step(self) -> None:
@@ -261,7 +261,7 @@ class RandomFleet:
 class CutOff(Freshness):
     """Freshness at a controller that cannot reach the controllers of some domains."""
 
-    def __init__(self, state: State, now_ms: int, unknown: dict[str, int]) -> None:
+    def __init__(self, state: FederationState, now_ms: int, unknown: dict[str, int]) -> None:
         super().__init__(state, ROOT, now_ms)
         self._since = unknown
 
@@ -269,7 +269,7 @@ class CutOff(Freshness):
         return self._since.get(domain)
 
 
-def twins(state: State, now_ms: int, unknown: dict[str, int]) -> dict[str, node_pb2.Node]:
+def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[str, node_pb2.Node]:
     """Returns all existing nodes as `GetNode` shows them. `unknown` names domains whose controllers cannot be
     reached.
     """

@@ -29,7 +29,7 @@ from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
 from controller.readmodel.stored_summary import pack, unpack
 from federation.events.identifiers import Lane, Origin
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
@@ -47,7 +47,9 @@ class Life:
     def __init__(self, path: Path, controller: MemoryController) -> None:
         self._path = path
         self._controller = controller
-        self.state = State(controller.name, Ed25519Verifier(), controller.root_signer.public_key)
+        self.state = FederationState(
+            controller.name, Ed25519Verifier(), controller.root_signer.public_key
+        )
         histories = Histories(self.state)
         self.changes = Changes()
         self._histories = histories

@@ -6,7 +6,7 @@ import pytest
 
 from controller.readmodel.changes import Changes
 from controller.replica.arrivals import Arrivals
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tools.lab.waiting import DEADLINE_S
@@ -21,7 +21,7 @@ class Waiting:
     def __init__(self) -> None:
         self.root = root_controller()
         self.region = controller_below(self.root, "region-a-control", "region-a")
-        self.state: State = self.root.replayed()
+        self.state: FederationState = self.root.replayed()
         self.changes = Changes()
         self.arrivals = Arrivals(self.state, self.changes)
 

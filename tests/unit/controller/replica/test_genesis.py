@@ -3,7 +3,7 @@ from __future__ import annotations
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from federation.rules.root_succession import genesis_message
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2
 
@@ -23,7 +23,7 @@ def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alon
 def test_a_genesis_that_was_changed_is_good_no_more() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
     genesis = make_genesis(root, key, "global-control", "global")
-    state = State("global-control", Ed25519Verifier(), root.public_key)
+    state = FederationState("global-control", Ed25519Verifier(), root.public_key)
     assert state.keys.roots.is_genesis_valid(genesis)
     genesis.authority.master_of_record = "somebody-else"
     assert not state.keys.roots.is_genesis_valid(genesis)

@@ -33,7 +33,7 @@ from controller.replica.journal import (
 from federation.errors import AlreadyExists, CorruptLog, EtagMismatch
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Identity, Key
-from federation.state.state import Applied, State
+from federation.state.state import Applied, FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -55,7 +55,7 @@ class Bench:
     def __init__(self, log: GatedLog, lease: LeadershipLease) -> None:
         self.log = log
         self.lease = lease
-        self.state = State(ME.controller, Ed25519Verifier(), ROOT_KEY)
+        self.state = FederationState(ME.controller, Ed25519Verifier(), ROOT_KEY)
         self.applied: list[tuple[Applied, event_pb2.Commit, int]] = []
         self.journal: Journal
         self.under_way: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -401,7 +401,7 @@ async def test_request_too_large_for_any_commit_harms_only_itself(bench: Bench) 
 
 async def test_log_read_back_makes_the_state_that_was_written(bench: Bench) -> None:
     await asyncio.gather(*(bench.write(n % 3, f"v{n}") for n in range(20)))
-    again = State(ME.controller, Ed25519Verifier(), ROOT_KEY)
+    again = FederationState(ME.controller, Ed25519Verifier(), ROOT_KEY)
     for offset, data in await bench.log.read(0, 1 << 24):
         again.apply(offset, event_pb2.Commit.FromString(data))
     assert dict(again.table.items()) == dict(bench.state.table.items())

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from controller.replica import retrying_commits
-from federation.errors import KeyNotInForce
+from federation.errors import SigningKeyNotActive
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.writes.signing_blocked import key_not_in_force
 
@@ -18,7 +18,7 @@ async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(
     monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0)
     task = mock.AsyncMock(side_effect=map(key_not_in_force, (KEY_UNKNOWN, KEY_SUPERSEDED)))
 
-    with pytest.raises(KeyNotInForce) as caught:
+    with pytest.raises(SigningKeyNotActive) as caught:
         await retrying_commits.run_with_retries(task, mock.Mock())
 
     assert caught.value.metadata["why"] == KEY_SUPERSEDED

@@ -30,9 +30,9 @@ from controller.replica.writes import (
 )
 from federation.errors import (
     AuthorityError,
+    DomainOutOfScope,
     EtagMismatch,
     InvalidWrite,
-    OutOfReach,
     RequestIdReused,
 )
 from federation.events.aspects import NODE_SPEC, POLICY
@@ -404,7 +404,7 @@ async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(ben
     with pytest.raises(AuthorityError) as refused:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
     assert refused.value.metadata["master_of_record"] == "edge-a1-control"
-    with pytest.raises(OutOfReach):
+    with pytest.raises(DomainOutOfScope):
         await bench.writer.execute(bench.call(domain="region-b"))
     assert bench.versions("edge-a1") == []
 
@@ -415,9 +415,9 @@ async def test_write_that_asks_for_no_authority_is_made_where_it_is_called(bench
 
 
 async def test_forwarders_word_counts_within_its_own_subtree_only(bench: Bench) -> None:
-    with pytest.raises(OutOfReach, match="edge-a1-control forwarded"):
+    with pytest.raises(DomainOutOfScope, match="edge-a1-control forwarded"):
         await bench.writer.execute(bench.call(via=("edge-a1-control",)))
-    with pytest.raises(OutOfReach, match="nobody forwarded"):
+    with pytest.raises(DomainOutOfScope, match="nobody forwarded"):
         await bench.writer.execute(bench.call(via=("nobody",)))
     assert await bench.receipt(bench.call(via=("global-control",)))
 

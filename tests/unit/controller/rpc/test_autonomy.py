@@ -19,7 +19,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.autonomy import is_bound
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, Ledger
-from federation.errors import AuthorityError, AutonomyLacking
+from federation.errors import AuthorityError, InsufficientAutonomy
 from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
@@ -198,7 +198,7 @@ async def test_each_way_to_an_effect_needs_its_flag_and_only_while_the_parent_is
     for flag in (OPERATE, POLICIES, VERSIONS):
         await pair.declare(*({OPERATE, POLICIES, VERSIONS} - {flag}))
         for what in (what for needed, what in NEEDS if needed == flag):
-            with pytest.raises(AutonomyLacking, match=flag):
+            with pytest.raises(InsufficientAutonomy, match=flag):
                 await call(pair.here, what)
     await pair.declare()
     pair.here.scripted.up.add(PARENT)
@@ -238,7 +238,7 @@ async def test_what_protects_is_allowed_without_any_flag(pair: Pair, master: str
     await pair.declare(master_of_record=master)
     for what in ALWAYS_ALLOWED:
         await call(pair.here, what, dry_run=False)
-    with pytest.raises((AutonomyLacking, AuthorityError), match=OPERATE):
+    with pytest.raises((InsufficientAutonomy, AuthorityError), match=OPERATE):
         await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
 
 

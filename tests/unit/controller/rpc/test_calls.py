@@ -20,7 +20,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import JournalOverloaded, ServiceError
 from controller.rpc import calls
 from controller.rpc.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, RefusalAudit, caller_of
-from federation.errors import NotFound, OutOfReach
+from federation.errors import DomainOutOfScope, NotFound
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -174,7 +174,7 @@ async def test_a_method_that_is_not_built_is_unimplemented(calling: Calling) -> 
 
 
 async def test_errors_become_status_with_reason_and_metadata(calling: Calling) -> None:
-    calling.service.raises = OutOfReach("not yours", domain="elsewhere")
+    calling.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
     code, info, message = await refusal(calling.unary())
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert (info.reason, message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
@@ -229,7 +229,7 @@ async def test_refused_changes_are_audited_and_refused_reads_are_not(
     calling: Calling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "READ_METHODS", {"/test.Service/GetThing"})
-    calling.service.raises = OutOfReach("not yours", domain="elsewhere")
+    calling.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
     await refusal(calling.unary("GetThing"))
     await refusal(calling.unary(metadata=(("souverix-principal", "user:mallory"),)))
     [record] = calling.audited()

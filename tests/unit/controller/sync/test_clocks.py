@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import until
@@ -29,5 +29,5 @@ async def test_timestamps_follow_the_clock_of_the_highest_linked_controller(tree
     await until(lambda: tree["global"].knows("zone", "p1"), "the policy at the root")
     written = tree["global"].replica.state.winner(Key("zone", "policies/p1", POLICY))
     assert written is not None
-    lag_ms = wall_clock_ms() - wall_ms_of(written.stamp)
+    lag_ms = wall_clock_ms() - hlc_to_ms(written.stamp)
     assert lag_ms > BEHIND_MS / 2

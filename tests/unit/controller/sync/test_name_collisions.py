@@ -21,7 +21,7 @@ from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from federation.state.names import lost_in
+from federation.state.names import domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
@@ -281,7 +281,7 @@ async def test_a_forwarded_deletion_means_the_node_of_the_subtree_that_asks(sibl
     await create_node(b, "b")
     await in_sync(b, "first")
     await create_node(a, "a")
-    await until(lambda: lost_in(a.replica.state, "nodes/gw-1"), "the clash")
+    await until(lambda: domains_with_collision(a.replica.state, "nodes/gw-1"), "the clash")
     await call(
         root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x"
     )

@@ -11,7 +11,7 @@ import pytest
 
 from controller.config.upstream import SyncSection
 from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
-from federation.state.applied import Applied
+from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import DEADLINE_S, until
@@ -145,7 +145,7 @@ async def test_two_hundred_sessions_opened_and_cut_leave_nothing_behind(
     listen, listeners = top.replica.changes.listen, Counter[str]()
 
     @contextmanager
-    def counted(listener: Callable[[Applied], None], **options: bool) -> Iterator[None]:
+    def counted(listener: Callable[[AppliedCommit], None], **options: bool) -> Iterator[None]:
         listeners["begun"] += 1
         try:
             with listen(listener, **options):

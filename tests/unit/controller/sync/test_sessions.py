@@ -10,7 +10,7 @@ import pytest
 
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.errors import LogUnavailable
-from federation.events.chain import extend
+from federation.events.chain import extend_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -187,7 +187,7 @@ async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -
 
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
-    hash_ = extend(top.replica.state.chain_hash(good), [b""])
+    hash_ = extend_chain(top.replica.state.chain_hash(good), [b""])
     await child.send(runs=sync_pb2.Runs(runs=[run(good, 1, hash_)]))
     await until(lambda: top.replica.state.received(good) == 1, "the other stream's event")
     assert top.links.children["zone-control"] is held

@@ -8,7 +8,7 @@ from controller.eventlog.sqlite_log import SqliteLog
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Identity
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from tools.benchmarks import fleet as under_test
@@ -34,7 +34,7 @@ async def test_a_fleets_log_is_read_as_its_nodes_in_their_zones(
     identity = Identity("global-control", "global", 1)
     events = await write_fleet_log(path, identity, Ed25519Signer.generate(), b"", fleet(10, NOW_S))
     assert events == 70
-    state = State("global-control", Ed25519Verifier(), b"")
+    state = FederationState("global-control", Ed25519Verifier(), b"")
     log = SqliteLog(path, "read")
     await log.open(bytes(16))
     while commits := await log.read(state.next_offset, 1):

@@ -15,8 +15,8 @@ from controller.features.attention.fact_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key
-from federation.rules.authority import next_record
-from federation.state.conflicts import conflict_record
+from federation.rules.authority import next_authority_record
+from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import show_lost_changes
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
@@ -37,7 +37,7 @@ def context(controller: MemoryController, now_ms: int) -> CheckContext:
 
 def record_conflicts(controller: MemoryController) -> None:
     for due in controller.state.conflicts.records_due():
-        record = conflict_record(due, controller.state.rank, resolved=False)
+        record = build_conflict_record(due, controller.state.rank, resolved=False)
         controller.submit(
             lambda p, record=record: p.write(  # type: ignore[misc]
                 record.domain,
@@ -53,7 +53,9 @@ def move_authority(by: MemoryController, domain: str, master: str) -> None:
     key = Key(domain, f"domains/{domain}", AUTHORITY)
     current = by.state.authority.records[domain]
     parent_term = by.state.authority.term_of(current.parent)
-    record = next_record(current, master, force=True, reason="lost", parent_term=parent_term)
+    record = next_authority_record(
+        current, master, force=True, reason="lost", parent_term=parent_term
+    )
     by.submit(lambda p: p.write(*key, record, principal="user:x"))
 
 

@@ -34,7 +34,7 @@ from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
-from federation.events.chain import key_id_of
+from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
@@ -213,7 +213,7 @@ def test_a_configured_root_that_was_followed_is_told_of_until_it_is_exchanged() 
         ZONE,
         f"controllers/{zone.name}",
     )
-    assert key_id_of(new.public_key) in found.message
+    assert compute_key_id(new.public_key) in found.message
     chain = zone.state.keys.roots.successions
     again = MemoryController(zone.name, ZONE, new, root_chain=chain)
     again.receive_from(root)

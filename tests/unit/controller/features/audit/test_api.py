@@ -15,7 +15,7 @@ from controller.eventlog.port import hash_after
 from controller.fleet.audit.entries import write_audit
 from federation.errors import InvalidWrite
 from federation.events.aspects import POLICY
-from federation.events.chain import chain_start, extend
+from federation.events.chain import chain_start, extend_chain
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -320,7 +320,7 @@ async def test_a_forged_history_with_hashes_made_right_is_found_by_its_seals(
         event.audit.message = "bob did it"
         run.events[0] = event.SerializeToString()
         before = await hash_of_stream_before(top, run)
-        run.seal.chain_hash = extend(before, run.events)
+        run.seal.chain_hash = extend_chain(before, run.events)
         forged = commit.SerializeToString()
         [head_bytes] = connection.execute("SELECT head FROM log").fetchone()
         head = decode_head(head_bytes)
@@ -341,7 +341,7 @@ async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
     for commit in await top.replica.read_commits(0, 1 << 20):
         for other in commit.runs:
             if other.stream == run.stream and other.first_sequence < run.first_sequence:
-                chain_hash = extend(chain_hash, other.events)
+                chain_hash = extend_chain(chain_hash, other.events)
     return chain_hash
 
 

@@ -17,10 +17,10 @@ from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from federation.writes import moves
 from souverix.internal.v1 import event_pb2
 from souverix.trust.authority import new_request, requested_key
@@ -292,7 +292,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
 
     stream, key = StreamId("z", Origin(zone.name, 1), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
-    sealed = seal(key, stream, 1, extend(chain_start(stream), events))
+    sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
     run = event_pb2.Run(
         stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed
     )
@@ -329,7 +329,9 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
     chain = [
-        succeed([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())
+        sign_succession(
+            [], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate()
+        )
     ]
     await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
     await check("RotateSigningKey", "rotate", f"{top.signer.key_id} ->")

@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from federation.events import aspects
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, conflict_pb2, policy_pb2
 from tests.unit.controller.harness import Controller, as_caller
@@ -26,7 +26,7 @@ class Pair:
         self, key: Key = POLICY, upper: Any = None, lower: Any = None
     ) -> conflict_pb2.Conflict:
         """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
-        stamp = stamp_of(time.time_ns() // 1_000_000)
+        stamp = ms_to_hlc(time.time_ns() // 1_000_000)
         upper = upper or policy_pb2.PolicySpec(version="from-above")
         lower = lower or policy_pb2.PolicySpec(version="from-zone")
         await self.top.write(key, upper, "user:up", stamp=stamp)

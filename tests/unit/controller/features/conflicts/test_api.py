@@ -15,7 +15,7 @@ from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFou
 from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
-from federation.events.merge import etag_of
+from federation.events.merge import compute_etag
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import app
@@ -119,7 +119,7 @@ async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
     winner = pair.zone.state.winner(POLICY)
     assert winner is not None
     checked = await call(
-        restore(conflict, pair.top.name, etag=etag_of(held, winner), validate_only=True),
+        restore(conflict, pair.top.name, etag=compute_etag(held, winner), validate_only=True),
         as_caller(),
     )
     assert checked.conflict.state == OPEN

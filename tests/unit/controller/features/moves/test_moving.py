@@ -19,7 +19,7 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
 from federation.events.identifiers import Key
-from federation.state.moves import known_moves, move_key, reply_key, reply_to
+from federation.state.moves import known_moves, move_key, read_reply, reply_key
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
 from souverix.v1 import (
@@ -308,7 +308,7 @@ async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> 
         phase=move_pb2.MOVE_PHASE_ORDERED,
     )
     await region.write(move_key("zone", arriving), arriving)
-    await until(lambda: reply_to(zone.state, arriving, "zone").HasField("offer"), "the offer")
+    await until(lambda: read_reply(zone.state, arriving, "zone").HasField("offer"), "the offer")
     await call(root, "StartMove", **MOVE)
     await move_when(root, "but x is moving below zone")
 
@@ -319,7 +319,7 @@ async def test_a_long_problem_of_another_controller_is_cut(tree: Tree) -> None:
         source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED
     )
     await tree["b"].write(reply_key("b", move), MoveReply(order_id=1, problem="x" * 100_000))
-    await until(lambda: reply_to(root.state, move, "b").problem, "the problem")
+    await until(lambda: read_reply(root.state, move, "b").problem, "the problem")
     assert 100 < move_message(root.state, move).waiting_for.count("x") < 1024
 
 

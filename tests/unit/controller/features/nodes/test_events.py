@@ -19,7 +19,7 @@ from controller.rpc import past
 from controller.rpc.paging import encode_token, query_digest
 from federation.errors import NotFound
 from federation.events.aspects import ACTUAL_STATE
-from federation.storage.retention import Superseded, shorten
+from federation.storage.retention import SupersededEventFinder, compact_commits
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
 from tests.components import app, running_app
@@ -294,10 +294,12 @@ async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
         monkeypatch.setattr(fleet_events, "MAX_KEPT", 0)
         monkeypatch.setattr(fleet_events, "PAGE_S", 600)
     else:
-        old = Superseded(lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE)
+        old = SupersededEventFinder(
+            lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE
+        )
         for commit in reversed(commits[:100]):
             old.scan(commit)
-        commits[:] = shorten(commits, old.events)
+        commits[:] = compact_commits(commits, old.events)
     reply = await listed(root, "DRIFT", page_size=1)
     until_ms = reply.incomplete_until_time.ToMilliseconds()
     missing = [each for each in whole if each not in reply.events]

@@ -8,7 +8,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from federation.state.state import State
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
 from souverix.internal.v1 import facts_pb2
@@ -25,7 +25,7 @@ NODE = "nodes/n1"
 async def declare_zone(root: Controller) -> MemoryController:
     """A zone below the root, its controller in memory."""
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
-    zone.state = State(
+    zone.state = FederationState(
         zone.name, Ed25519Verifier(), bytes.fromhex(root.config.trust.root_public_key)
     )
     declaration = DomainDeclaration(

@@ -15,8 +15,8 @@ from controller.features.attention.sources import FactSources
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.dropped_events import MAX_NAMED
-from federation.state.state import State
+from federation.state.dropped_events import MAX_LISTED_EVENTS
+from federation.state.state import FederationState
 from federation.writes.repair import truncate
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import controller_below, root_controller
@@ -66,8 +66,8 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
 
 
 def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    remembered = MAX_NAMED + 5
-    monkeypatch.setattr("federation.state.dropped_events.MAX_REMEMBERED", remembered)
+    remembered = MAX_LISTED_EVENTS + 5
+    monkeypatch.setattr("federation.state.dropped_events.MAX_TRACKED_EVENTS", remembered)
     root = root_controller()
     zone = controller_below(root, "zone", ZONE)
     for number in range(remembered + 5):
@@ -76,13 +76,13 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     root.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
 
     arguments = (root.name, root.state.keys.verifier, root.root_signer.public_key)
-    store, state = MemoryStore(), State(*arguments, root.state.validity.preloaded)
+    store, state = MemoryStore(), FederationState(*arguments, root.state.validity.preloaded)
     store.follow(state)
     for commit in root.commits:
         store.record_commit(state.apply(commit.offset, commit))
     store.store(lambda: True)
-    restored = store.restored(State(*arguments)).dropped
+    restored = store.restored(FederationState(*arguments)).dropped
     assert restored.missing == root.state.dropped.missing
     record = restored.record(ZONE)
-    assert (record.count, len(record.events)) == (remembered, MAX_NAMED)
+    assert (record.count, len(record.events)) == (remembered, MAX_LISTED_EVENTS)
     assert record.events[0].subject == f"policies/p{remembered + 4}"

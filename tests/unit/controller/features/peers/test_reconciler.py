@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from federation.events import aspects
-from federation.events.clock import stamp_of
+from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, domain_pb2, policy_pb2
@@ -44,7 +44,7 @@ async def take_over(top: Controller) -> None:
 
 async def write_policy(at: Controller, version: str, later_ms: int = 0) -> None:
     """Writes the policy; `later_ms` from now by the writer's clock."""
-    stamp = stamp_of(time.time_ns() // 1_000_000 + later_ms) if later_ms else None
+    stamp = ms_to_hlc(time.time_ns() // 1_000_000 + later_ms) if later_ms else None
     await at.write(POLICY, policy_pb2.PolicySpec(version=version), stamp=stamp)
 
 

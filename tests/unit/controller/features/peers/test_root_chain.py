@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.errors import FederationError, InvalidWrite, OutOfReach, WrongState
-from federation.rules.root_succession import succeed
+from federation.errors import DomainOutOfScope, FederationError, InvalidWrite, WrongState
+from federation.rules.root_succession import sign_succession
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import Federation, federation_in
@@ -26,7 +26,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 
 def lengthened(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
     roots = top.state.keys.roots
-    return [*roots.successions, succeed(roots.successions, roots.genesis_hash, old, new)]
+    return [*roots.successions, sign_succession(roots.successions, roots.genesis_hash, old, new)]
 
 
 async def state(
@@ -73,8 +73,8 @@ async def test_what_was_stated_may_stand_in_a_longer_chain(federation: Federatio
     second, third, fourth = (Ed25519Signer.generate() for _ in range(3))
     chain = [*await federation.rotate_root(top, second)]
     named = chain[0].genesis_hash
-    chain.append(succeed(chain, named, second, third))
-    chain.append(succeed(chain, named, third, fourth))
+    chain.append(sign_succession(chain, named, second, third))
+    chain.append(sign_succession(chain, named, third, fourth))
     assert (await state(top, chain)).published_count == 2
     assert (await state(top, chain[:1])).published_count == 0
     assert (await shown(top)).current_public_key == fourth.public_key
@@ -108,10 +108,10 @@ async def test_what_would_be_held_everywhere_is_refused_here(federation: Federat
     assert isinstance(error, InvalidWrite)
     assert error.metadata["why"] == "ROOT_SUCCESSION_SIGNATURE_INVALID"
     assert isinstance(await refused(top, lengthened(top, thief, new)), InvalidWrite)
-    of_another = succeed([], bytes(32), federation.root, new)
+    of_another = sign_succession([], bytes(32), federation.root, new)
     assert isinstance(await refused(top, [of_another]), InvalidWrite)
     await state(top, good)
-    fork = succeed([], good[0].genesis_hash, federation.root, thief)
+    fork = sign_succession([], good[0].genesis_hash, federation.root, thief)
     error = await refused(top, [fork])
     assert isinstance(error, WrongState)
     assert "not taken back" in str(error)
@@ -125,7 +125,7 @@ async def test_a_controller_below_states_nothing_and_learns_what_was_stated(
     zone = await federation.start_below(top, "zone-control", "zone")
     new = Ed25519Signer.generate()
     chain = lengthened(top, federation.root, new)
-    assert isinstance(await refused(zone, chain), OutOfReach)
+    assert isinstance(await refused(zone, chain), DomainOutOfScope)
     await state(top, chain)
     await zone.receive_from(top)
     found = await shown(zone)

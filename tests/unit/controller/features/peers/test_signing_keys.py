@@ -11,13 +11,13 @@ from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
 from federation.errors import (
     AuthorityError,
+    DomainOutOfScope,
     InvalidWrite,
     NotFound,
-    OutOfReach,
     WrongState,
 )
 from federation.events.aspects import NODE_SPEC, STREAM_SEALED
-from federation.events.chain import chain_start, extend, seal
+from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.writes.receipt import Receipt
@@ -111,7 +111,7 @@ async def test_what_cannot_be_sealed_is_refused(
 
 
 async def test_who_is_not_the_parents_master_does_not_seal(tree: Tree) -> None:
-    with pytest.raises((AuthorityError, OutOfReach)):
+    with pytest.raises((AuthorityError, DomainOutOfScope)):
         await tree.zone.api.revoke_controller(sealing(), as_caller())
 
 
@@ -121,7 +121,7 @@ async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(t
     method = "/souverix.v1.SigningKeyService"
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
     for name, request in (("RevokeController", sealing()), ("GrantSigningKey", grant)):
-        with pytest.raises(OutOfReach):
+        with pytest.raises(DomainOutOfScope):
             await tree.region.host.local_calls.execute(
                 f"{method}/{name}", request.SerializeToString(), forged
             )
@@ -159,7 +159,7 @@ def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
-        seal=seal(signer, stream, 1, extend(chain_start(stream), [event])),
+        seal=seal(signer, stream, 1, extend_chain(chain_start(stream), [event])),
     )
 
 

@@ -20,7 +20,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
-from federation.rules.bounds import block_of
+from federation.rules.bounds import incarnation_block
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRefused
@@ -240,7 +240,7 @@ async def test_no_revocation_in_a_region_keeps_the_root_from_making_a_key(tree: 
     await until(lambda: exclusions(root.state, "global"), "the revocation")
     revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")
     await root.stub.RevokeController(revocation, metadata=PRINCIPAL)
-    assert (await key_of(root, "global")).generation == block_of(seal.incarnation) + 1
+    assert (await key_of(root, "global")).generation == incarnation_block(seal.incarnation) + 1
 
 
 async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> None:

@@ -12,7 +12,7 @@ from controller.fleet.commands.targets import (
     delivering_controller,
     resolve,
 )
-from federation.errors import InvalidWrite, NotFound, OutOfReach
+from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -91,9 +91,9 @@ def test_unknown_and_deleted_nodes_are_all_named(root: MemoryController) -> None
 
 
 def test_nodes_beyond_the_subtree_are_named_with_where_they_live(root: MemoryController) -> None:
-    with pytest.raises(OutOfReach, match=r"n0 \(domain global, controller global-control\)"):
+    with pytest.raises(DomainOutOfScope, match=r"n0 \(domain global, controller global-control\)"):
         resolve(root.state, "edge-a1", nodes("n1", "n0"))
-    with pytest.raises(OutOfReach, match="issue the command at global-control"):
+    with pytest.raises(DomainOutOfScope, match="issue the command at global-control"):
         resolve(root.state, "edge-a1", within(ROOT))
 
 

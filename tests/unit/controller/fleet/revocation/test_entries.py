@@ -11,7 +11,7 @@ from controller.fleet.revocation.targets import Issued, is_subject, subject_of, 
 from federation.errors import InvalidWrite
 from federation.events.aspects import KEY_GRANT, REVOCATION
 from federation.events.identifiers import Dot, Key, Lane, StreamId
-from federation.state.timestamp_caps import cap_key, cap_of
+from federation.state.timestamp_caps import build_cap, cap_key
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import new_key
@@ -117,7 +117,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
     now_s = root.now_ms // 1000
     state_revocation(root, domain, now_s)
     grant = new_key(zone.state, root.name, "site", site.signer.public_key, 0)
-    cap = cap_of(StreamId(domain, root.identity.origin, Lane.CONTROL), (1, 10**9), b"", 1)
+    cap = build_cap(StreamId(domain, root.identity.origin, Lane.CONTROL), (1, 10**9), b"", 1)
 
     zone.submit(
         lambda p: p.write("site", f"controllers/{root.name}", KEY_GRANT, grant, principal="")

@@ -12,7 +12,7 @@ from controller.fleet.twin.drift import MAX_DETAILS
 from federation.events.aspects import (
     ACTUAL_STATE,
 )
-from federation.events.clock import wall_ms_of
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 from tests.components import running_app
@@ -307,7 +307,7 @@ def test_age_is_that_of_the_report(tree: MemoryController) -> None:
     report(tree)
     write = tree.state.winner(Key(ZONE, NODE, ACTUAL_STATE))
     assert write is not None
-    assert drift(tree).report_ms == wall_ms_of(write.stamp)
+    assert drift(tree).report_ms == hlc_to_ms(write.stamp)
     assert not shown(tree, later_ms=-3_600_000).stale_by.ToMilliseconds()
 
 

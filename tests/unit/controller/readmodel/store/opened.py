@@ -9,7 +9,7 @@ from controller.fleet.twin.history import Histories
 from controller.readmodel.store.store import Store
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
-from federation.state.state import State
+from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
@@ -54,7 +54,7 @@ class Opened:
 
     def __init__(self, path: Path, log: Log, max_hot_subjects: int = 5) -> None:
         root = log.controller
-        self.state = State(root.name, Ed25519Verifier(), root.root_signer.public_key)
+        self.state = FederationState(root.name, Ed25519Verifier(), root.root_signer.public_key)
         self.histories = Histories(self.state)
         self.store = Store(path, self.state, self.histories, max_hot_subjects=max_hot_subjects)
         self.log = log

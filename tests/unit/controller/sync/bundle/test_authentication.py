@@ -11,8 +11,8 @@ from controller.pki.signing import Ed25519Signer
 from controller.sync.bundle.authentication import open_bundle
 from federation.events.aspects import KEY_GRANT
 from federation.rules import key_proofs
-from federation.rules.key_proofs import KeyName, endorsements_of
-from federation.state.state import State
+from federation.rules.key_proofs import KeyName, collect_endorsements
+from federation.state.state import FederationState
 from federation.writes.stream_revocation import new_key
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import header, signed_form
@@ -44,8 +44,8 @@ def endorse(by: MemoryController, key: Ed25519Signer) -> KeyEndorsement:
     return by.submit(lambda proposal: proposal.endorse(CONTROLLER, DOMAIN, key.public_key))
 
 
-def proof_in(state: State, key: Ed25519Signer) -> list[KeyEndorsement]:
-    return endorsements_of(state.keys, KeyName(CONTROLLER, DOMAIN, key.key_id))
+def proof_in(state: FederationState, key: Ed25519Signer) -> list[KeyEndorsement]:
+    return collect_endorsements(state.keys, KeyName(CONTROLLER, DOMAIN, key.key_id))
 
 
 async def rejection(
@@ -156,7 +156,8 @@ def test_a_proof_is_built_from_a_checkpoint_without_the_log(
     zone.rotate_key()
 
     original, empty = (
-        State(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key) for _ in range(2)
+        FederationState(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key)
+        for _ in range(2)
     )
     store = MemoryStore()
     store.follow(original)

@@ -20,7 +20,7 @@ from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from federation.rules.root_succession import succeed
+from federation.rules.root_succession import sign_succession
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
@@ -113,7 +113,7 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
         zone.config = dataclasses.replace(zone.config, parent=parent)
         roots = [federation.root, Ed25519Signer.generate(), Ed25519Signer.generate()]
         chain = await federation.rotate_root(top, roots[1])
-        chain = [*chain, succeed(chain, chain[0].genesis_hash, roots[1], roots[2])]
+        chain = [*chain, sign_succession(chain, chain[0].genesis_hash, roots[1], roots[2])]
         yield Gap(tmp_path, federation, top, zone, roots, chain)
 
 
@@ -165,7 +165,7 @@ async def test_a_fork_of_the_known_chain_is_refused(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     await gap.imported(await gap.carried())
     thief = Ed25519Signer.generate()
-    fork = [succeed([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
+    fork = [sign_succession([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
     assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
 
 
@@ -173,8 +173,8 @@ async def test_roots_of_strangers_are_refused(gap: Gap) -> None:
     thief = Ed25519Signer.generate()
     named = gap.chain[0].genesis_hash
     await gap.start_zone(gap.roots[1], gap.chain[:1])
-    by_the_old_root = [succeed([], named, gap.roots[0], thief)]
-    of_another_genesis = [succeed([], bytes(32), gap.roots[0], gap.roots[1])]
-    of_nobody = [succeed([], named, thief, Ed25519Signer.generate())]
+    by_the_old_root = [sign_succession([], named, gap.roots[0], thief)]
+    of_another_genesis = [sign_succession([], bytes(32), gap.roots[0], gap.roots[1])]
+    of_nobody = [sign_succession([], named, thief, Ed25519Signer.generate())]
     for chain in (by_the_old_root, of_another_genesis, of_nobody):
         assert await gap.refused(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"
